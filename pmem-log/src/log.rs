@@ -14,7 +14,7 @@ use crate::medium::{Area, Medium, open_medium};
 use crate::recovery::{self, Segment};
 use crate::segments::{SegmentAllocator, ZeroFill, segment_name};
 use crate::sync::executor::SyncExecutor;
-use crate::sync::group::{Group, Outcome, STAGED_BYTES_MAX};
+use crate::sync::group::{STAGED_BYTES_MAX, SyncGroup, WriteResult};
 use crate::sync::staging::Staging;
 use crate::sync::sync_thread::{Driver, SyncSteps, SyncThread};
 use crate::sync::worker::Wake;
@@ -48,7 +48,7 @@ pub struct Log {
     /// Offset of the next record in the last segment.
     offset: u64,
     /// The current batch; `None` between batches.
-    batch: Option<Batch>,
+    batch: Option<BatchStart>,
     /// The position below which everything is durable.
     durable_end: u64,
     promised: Ballot,
@@ -65,7 +65,7 @@ pub struct Log {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Batch {
+struct BatchStart {
     /// Offset of the first record.
     offset: u64,
     /// The position after the previous batch.
@@ -84,9 +84,9 @@ enum Writer {
 struct Grouped {
     thread: SyncThread,
     /// The group being filled. This is the only reference to it.
-    staged: Arc<Group>,
+    staged: Arc<SyncGroup>,
     /// An empty group for reuse.
-    spare: Option<Arc<Group>>,
+    spare: Option<Arc<SyncGroup>>,
     /// Whether a flush was requested while the sync thread was busy.
     flush_wanted: bool,
 }
@@ -509,7 +509,7 @@ impl Log {
         let number = self.current().number;
         let begins = self.batch.is_none();
         let batch =
-            *self.batch.get_or_insert(Batch { offset: self.offset, previous_end: self.end });
+            *self.batch.get_or_insert(BatchStart { offset: self.offset, previous_end: self.end });
         let offset = self.offset;
         let position = self.geometry.position(number, offset);
         let header = Header {
@@ -603,7 +603,11 @@ impl Log {
         Ok(())
     }
 
-    fn on_synced(&mut self, outcome: Outcome, group: Option<Arc<Group>>) -> Result<(), LogError> {
+    fn on_synced(
+        &mut self,
+        outcome: WriteResult,
+        group: Option<Arc<SyncGroup>>,
+    ) -> Result<(), LogError> {
         self.statistics.flushes += outcome.syncs;
         self.statistics.last_flush_nanos = outcome.nanos;
         for (number, area) in outcome.made {
@@ -715,11 +719,11 @@ impl Writer {
 }
 
 impl Grouped {
-    fn staged_mut(&mut self) -> &mut Group {
+    fn staged_mut(&mut self) -> &mut SyncGroup {
         Arc::get_mut(&mut self.staged).expect("the staged group has no other reference")
     }
 
-    fn stage(&mut self, begins: Option<(u64, Batch)>, header: &[u8], payload: &[u8]) {
+    fn stage(&mut self, begins: Option<(u64, BatchStart)>, header: &[u8], payload: &[u8]) {
         let group = self.staged_mut();
         if let Some((number, batch)) = begins {
             group.begin(number, batch.previous_end, batch.offset);
@@ -730,7 +734,7 @@ impl Grouped {
     }
 
     /// Pads the staged group and replaces it by an empty one. Also returns the bytes of padding.
-    fn take_staged(&mut self, alignment: u64) -> (Arc<Group>, u64) {
+    fn take_staged(&mut self, alignment: u64) -> (Arc<SyncGroup>, u64) {
         let padding = self.staged_mut().pad(alignment);
         let empty = self.spare.take().unwrap_or_default();
         (std::mem::replace(&mut self.staged, empty), padding)

@@ -60,7 +60,7 @@ impl Planned {
 
 /// A chain under construction, with a record of each request.
 #[derive(Debug)]
-pub(crate) struct Batch<'p, 'd> {
+pub(crate) struct ChainBuilder<'p, 'd> {
     chain: Chain<'p, 'd>,
     planned: &'p mut Vec<Planned>,
     next_id: u64,
@@ -68,7 +68,7 @@ pub(crate) struct Batch<'p, 'd> {
     signals_writes: bool,
 }
 
-impl<'p, 'd> Batch<'p, 'd> {
+impl<'p, 'd> ChainBuilder<'p, 'd> {
     /// Starts a chain whose first request gets the ID `first_id`.
     pub(crate) fn new(
         poster: &'p mut Poster,
@@ -170,7 +170,7 @@ impl Planner<'_> {
     pub(crate) fn add_writes<'d>(
         &mut self,
         sends: &'d SendQueue,
-        batch: &mut Batch<'_, 'd>,
+        batch: &mut ChainBuilder<'_, 'd>,
     ) -> Option<RegionId> {
         let mut first_piece = 0;
         for write in &sends.writes {
@@ -198,7 +198,7 @@ impl Planner<'_> {
         write: &Write,
         pieces: vec_deque::Iter<'d, Bytes>,
         to: Remote,
-        batch: &mut Batch<'_, 'd>,
+        batch: &mut ChainBuilder<'_, 'd>,
     ) -> bool {
         if batch.len() >= self.requests_max {
             return false;
@@ -220,7 +220,7 @@ impl Planner<'_> {
         write: &Write,
         pieces: vec_deque::Iter<'d, Bytes>,
         to: Remote,
-        batch: &mut Batch<'_, 'd>,
+        batch: &mut ChainBuilder<'_, 'd>,
     ) -> bool {
         let mut cursor = Cursor { pieces, piece: None, done: write.done };
         let mut added = 0;

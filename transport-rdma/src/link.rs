@@ -15,7 +15,7 @@
 //! Posting never reads the clock. Instead, [`Link::check_timers`] timestamps requests when it first
 //! sees them.
 
-use crate::chain::{Batch, Kind, Planned, Planner};
+use crate::chain::{ChainBuilder, Kind, Planned, Planner};
 use crate::pulse::Pulse;
 use crate::regions::Grant;
 use crate::send_queue::SendQueue;
@@ -378,7 +378,7 @@ impl Link {
         self.mailbox.memory().store(mailbox::OWN_STATE, self.wakeups.state());
         let state_source =
             (depths.inline_bytes == 0).then(|| self.mailbox.source(mailbox::OWN_STATE, 8));
-        let mut batch = Batch::new(
+        let mut batch = ChainBuilder::new(
             &mut self.buffers.poster,
             &mut self.buffers.planned,
             self.progress.last_id + 1,

@@ -25,7 +25,7 @@ pub struct ReadReady {
 
 /// Reads that one confirmation releases.
 #[derive(Clone, Debug, Default)]
-struct Batch {
+struct ReadRound {
     /// The highest local ticket.
     local: Option<u64>,
     /// The highest request ID of each peer.
@@ -38,7 +38,7 @@ struct Confirming {
     ping: u64,
     /// The commit slot when the ping was sent.
     slot: Slot,
-    batch: Batch,
+    batch: ReadRound,
 }
 
 /// A follower's request to its leader.
@@ -46,7 +46,7 @@ struct Confirming {
 struct Forwarded {
     id: u64,
     /// The reads that the answer releases.
-    batch: Batch,
+    batch: ReadRound,
     deadline: Nanos,
 }
 
@@ -55,10 +55,10 @@ struct Forwarded {
 pub(super) struct Reads {
     /// The newest local ticket.
     tickets: u64,
-    waiting: Batch,
+    waiting: ReadRound,
     /// Leader: reads that arrived before the last clock reading. A lease that is valid now covers
     /// them.
-    aged: Batch,
+    aged: ReadRound,
     /// Leader: the ping in progress.
     confirming: Option<Confirming>,
     /// Follower: the request in progress.
@@ -117,7 +117,7 @@ impl Reads {
     }
 }
 
-impl Batch {
+impl ReadRound {
     fn is_empty(&self) -> bool {
         self.local.is_none() && self.peers.is_empty()
     }
@@ -188,7 +188,7 @@ impl Reads {
         self.confirm_reads(state);
     }
 
-    fn release_reads(&mut self, state: &mut State, batch: Batch, slot: Slot) {
+    fn release_reads(&mut self, state: &mut State, batch: ReadRound, slot: Slot) {
         requires!(
             checked,
             R1,

@@ -66,7 +66,9 @@ impl Repairer<'_> {
             // same, keeping the earlier ballot requires exactly that. If there were two writers,
             // neither is sure to have everything.
             let doubted = match &self.state.eligibility.repair {
-                Some(earlier) => earlier.doubted.filter(|ballot| ballot.node == promised.node),
+                Some(earlier) => {
+                    earlier.lost_writes_ballot.filter(|ballot| ballot.node == promised.node)
+                }
                 None => Some(promised),
             };
             // A leader's answer to an earlier query may predate these writes, so the repair starts
@@ -79,13 +81,13 @@ impl Repairer<'_> {
     fn begin(&mut self, log: Repair, doubted: Option<Ballot>) {
         self.state.eligibility.repair = Some(RepairState {
             log,
-            promised: self.state.acceptor.promised(),
-            doubted,
-            hole: Slot::ZERO,
-            proposed: None,
-            asked: None,
-            ticket: None,
-            complete_with: None,
+            promise_at_start: self.state.acceptor.promised(),
+            lost_writes_ballot: doubted,
+            missing_slot: Slot::ZERO,
+            leader_newest_slot: None,
+            queried_leader: None,
+            query_ticket: None,
+            final_persist: None,
         });
     }
 
@@ -93,7 +95,7 @@ impl Repairer<'_> {
     pub(super) fn on_salvaged(&mut self, entries: Vec<Entry>) {
         let Some(repair) = &mut self.state.eligibility.repair else { return };
         if entries.is_empty() {
-            repair.hole = self.state.acceptor.window.last().next();
+            repair.missing_slot = self.state.acceptor.window.last().next();
         }
         for Entry { slot, ballot, value } in entries {
             self.state.note_value(slot, &value);
@@ -112,18 +114,20 @@ impl Repairer<'_> {
         let Some(repair) = &mut self.state.eligibility.repair else { return };
         let has_all_entries = repair.log.last.is_some_and(|highest| highest <= last);
         let has_all_proposals =
-            repair.proposed.is_some_and(|newest| newest <= self.state.commit_slot);
+            repair.leader_newest_slot.is_some_and(|newest| newest <= self.state.commit_slot);
         if has_all_entries || has_all_proposals {
-            let number = *repair.complete_with.get_or_insert(self.state.acceptor.emitted());
+            let number = *repair.final_persist.get_or_insert(self.state.acceptor.emitted());
             if number <= self.state.acceptor.durable_through() {
                 self.finish_repair();
             }
             return;
         }
 
-        if repair.hole == last.next() && repair.log.last.is_some() {
+        if repair.missing_slot == last.next() && repair.log.last.is_some() {
             for peer in self.state.peers.iter().filter(|peer| peer.linked) {
-                self.state.outbox.send(peer.node, Message::CopyRequest { slot: repair.hole });
+                self.state
+                    .outbox
+                    .send(peer.node, Message::CopyRequest { slot: repair.missing_slot });
             }
         }
         self.ask_leader_for_newest_slot();
@@ -156,14 +160,14 @@ impl Repairer<'_> {
     fn ask_leader_for_newest_slot(&mut self) {
         let leader = self.state.leader.ballot;
         let Some(repair) = &self.state.eligibility.repair else { return };
-        let mut ticket = repair.ticket;
-        if leader.is_some() && leader != repair.asked {
+        let mut ticket = repair.query_ticket;
+        if leader.is_some() && leader != repair.queried_leader {
             self.timers.leave_quiescence(self.state);
             ticket = Some(self.reads.add_read(self.state));
         }
         if let Some(repair) = &mut self.state.eligibility.repair {
-            repair.asked = leader.or(repair.asked);
-            repair.ticket = ticket;
+            repair.queried_leader = leader.or(repair.queried_leader);
+            repair.query_ticket = ticket;
         }
         if ticket.is_some() {
             self.reads.start_reads(self.state);
@@ -200,7 +204,7 @@ impl Repairer<'_> {
         // that accepted it in order. A copy must be at least as new as the lost entry, or a promise
         // would report less than this replica has voted for. It must not be above our own promise,
         // because no acceptor holds an entry under a ballot that it has not promised.
-        entry.slot == repair.hole
+        entry.slot == repair.missing_slot
             && entry.slot == self.state.acceptor.window.last().next()
             && (repair.lost_ballot(entry.slot)..=self.state.acceptor.promised())
                 .contains(&entry.ballot)
@@ -242,7 +246,7 @@ impl State {
     /// all (rules A8 and B9).
     pub(super) fn doubt_towards(&self, candidate: NodeId) -> Option<Ballot> {
         let doubted = match &self.eligibility.repair {
-            Some(repair) => repair.doubted.filter(|ballot| ballot.node == candidate)?,
+            Some(repair) => repair.lost_writes_ballot.filter(|ballot| ballot.node == candidate)?,
             None => Ballot::ZERO,
         };
         self.has_valid_votes().then_some(doubted)
@@ -267,20 +271,21 @@ impl State {
         // As in a catch-up, memory is limited while the state machine lags.
         let is_full = self.acceptor.window.bytes() > self.settings.cache_bytes_max
             && self.applied_slot < self.commit_slot;
-        (next != repair.hole && !is_full && !self.eligibility.log_failed).then_some(next)
+        (next != repair.missing_slot && !is_full && !self.eligibility.log_failed).then_some(next)
     }
 
     /// Called when the leader has released the reads up to ticket `through`, and told us that it
     /// has proposed the slots up to `newest`.
     pub(super) fn on_newest_slot_known(&mut self, through: u64, newest: Slot) {
         if let Some(repair) = &mut self.eligibility.repair
-            && repair.ticket.is_some_and(|ticket| through >= ticket)
+            && repair.query_ticket.is_some_and(|ticket| through >= ticket)
         {
-            repair.ticket = None;
+            repair.query_ticket = None;
             // Every answer was given after the loss, so any one of them bounds the lost votes. We
             // keep the lowest, which lets the repair finish soonest, even while a busy leader keeps
             // proposing.
-            repair.proposed = Some(repair.proposed.map_or(newest, |slot| slot.min(newest)));
+            repair.leader_newest_slot =
+                Some(repair.leader_newest_slot.map_or(newest, |slot| slot.min(newest)));
         }
     }
 }

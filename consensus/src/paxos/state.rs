@@ -193,27 +193,27 @@ pub struct Repair {
 pub(super) struct RepairState {
     pub(super) log: Repair,
     /// The promise when the repair began.
-    pub(super) promised: Ballot,
+    pub(super) promise_at_start: Ballot,
     /// If the only thing lost is one replica's writes, the lowest ballot of those writes (rule B9).
-    pub(super) doubted: Option<Ballot>,
+    pub(super) lost_writes_ballot: Option<Ballot>,
     /// The slot that our own log most recently failed to deliver.
-    pub(super) hole: Slot,
+    pub(super) missing_slot: Slot,
     /// Each leader that we ask reports its newest slot. This is the lowest answer since the repair
     /// began.
-    pub(super) proposed: Option<Slot>,
+    pub(super) leader_newest_slot: Option<Slot>,
     /// The newest leader that was asked for its newest slot.
-    pub(super) asked: Option<Ballot>,
+    pub(super) queried_leader: Option<Ballot>,
     /// The ticket of the read that carries that query, until it is answered.
-    pub(super) ticket: Option<u64>,
+    pub(super) query_ticket: Option<u64>,
     /// Set once nothing is missing any more. We vote again when this persist is durable.
-    pub(super) complete_with: Option<PersistNumber>,
+    pub(super) final_persist: Option<PersistNumber>,
 }
 
 impl RepairState {
     /// The highest ballot that the lost entry of `slot` can have had.
     pub(super) fn lost_ballot(&self, slot: Slot) -> Ballot {
         let covering = self.log.lost.iter().filter(|run| run.first <= slot && slot <= run.last);
-        covering.map(|run| run.ballot).max().unwrap_or(self.promised)
+        covering.map(|run| run.ballot).max().unwrap_or(self.promise_at_start)
     }
 }
 

@@ -101,7 +101,7 @@ pub(super) fn remove_parts(medium: &dyn Medium, slot: Slot) -> io::Result<()> {
 /// The parts of a checkpoint that is being written. Each is created when it is needed, and
 /// persisted before the next one.
 #[derive(Debug)]
-pub(super) struct Parts {
+pub(super) struct PartWriter {
     medium: Arc<dyn Medium>,
     slot: Slot,
     current: Option<(u32, Arc<dyn Area>)>,
@@ -109,7 +109,7 @@ pub(super) struct Parts {
     dirty: Option<(u64, u64)>,
 }
 
-impl Parts {
+impl PartWriter {
     pub(super) fn new(medium: Arc<dyn Medium>, slot: Slot) -> Self {
         Self { medium, slot, current: None, dirty: None }
     }

@@ -1,7 +1,7 @@
 //! Writes checkpoints, either from a byte stream or from blocks sent by a peer.
 
 use super::block::{BLOCK_BYTES, BlockHeader, HEADER_BYTES, OTHER_IMAGE, Progress};
-use super::parts::Parts;
+use super::parts::PartWriter;
 use super::{Checkpoint, CheckpointError, CheckpointId, reader};
 use crate::medium::Medium;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub struct Finished {
 /// Writes a new checkpoint. Every error is permanent.
 #[derive(Debug)]
 pub struct CheckpointWriter {
-    parts: Parts,
+    parts: PartWriter,
     progress: Progress,
     /// The current block: space for its header, and the payload so far.
     block: Vec<u8>,
@@ -31,7 +31,7 @@ impl CheckpointWriter {
         let mut block = Vec::with_capacity(BLOCK_BYTES);
         block.resize(HEADER_BYTES, 0);
         Self {
-            parts: Parts::new(medium, id.slot),
+            parts: PartWriter::new(medium, id.slot),
             progress: Progress::new(id),
             block,
             poisoned: None,
@@ -98,14 +98,14 @@ impl CheckpointWriter {
 /// Writes the blocks of a checkpoint that a peer sends.
 #[derive(Debug)]
 pub struct CheckpointReceiver {
-    parts: Parts,
+    parts: PartWriter,
     progress: Progress,
     poisoned: Option<CheckpointError>,
 }
 
 impl CheckpointReceiver {
     pub(super) fn new(medium: Arc<dyn Medium>, id: CheckpointId) -> Self {
-        let parts = Parts::new(medium, id.slot);
+        let parts = PartWriter::new(medium, id.slot);
         Self { parts, progress: Progress::new(id), poisoned: None }
     }
 
@@ -116,7 +116,7 @@ impl CheckpointReceiver {
         blocks: u64,
     ) -> std::io::Result<Self> {
         let progress = reader::progress(medium, id, blocks)?;
-        let parts = Parts::resume(Arc::clone(medium), id.slot, progress.next)?;
+        let parts = PartWriter::resume(Arc::clone(medium), id.slot, progress.next)?;
         Ok(Self { parts, progress, poisoned: None })
     }
 
@@ -196,7 +196,7 @@ impl CheckpointReceiver {
 }
 
 fn put(
-    parts: &mut Parts,
+    parts: &mut PartWriter,
     progress: &mut Progress,
     block: &[u8],
     poisoned: &mut Option<CheckpointError>,

@@ -1,7 +1,7 @@
 //! Group commit: records that are staged during one sync are written by the next.
 //!
-//! There are two [`Group`]s. The log's thread fills one while the sync thread writes and syncs the
-//! other. Both threads share a group by `Arc`, so that entries in flight can be read. The sync
+//! There are two [`SyncGroup`]s. The log's thread fills one while the sync thread writes and syncs
+//! the other. Both threads share a group by `Arc`, so that entries in flight can be read. The sync
 //! thread drops its reference before it reports; the log's thread can then reuse the buffer.
 
 use crate::api::Lsn;
@@ -16,7 +16,7 @@ pub(crate) const STAGED_BYTES_MAX: usize = 16 << 20;
 
 /// Records on their way to the medium.
 #[derive(Debug, Default)]
-pub(crate) struct Group {
+pub(crate) struct SyncGroup {
     bytes: Vec<u8>,
     /// In log order. Each piece is persisted before the next is written.
     pub(crate) pieces: Vec<Piece>,
@@ -35,7 +35,7 @@ pub(crate) struct Piece {
     pub(crate) previous_end: u64,
     /// Offset in the segment.
     pub(crate) offset: u64,
-    /// Range in [`Group::bytes`].
+    /// Range in [`SyncGroup::bytes`].
     from: usize,
     to: usize,
 }
@@ -47,7 +47,7 @@ impl Piece {
     }
 }
 
-impl Group {
+impl SyncGroup {
     pub(crate) fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }
@@ -104,7 +104,7 @@ impl Group {
 
 /// The result of writing a group.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct WriteResult {
     /// Segments that were created for it.
     pub(crate) made: Vec<(u64, Arc<dyn Area>)>,
     pub(crate) syncs: u64,

@@ -1,7 +1,7 @@
 //! The mailbox between a log's thread and its sync worker.
 
 use crate::segments::Retired;
-use crate::sync::group::{Group, Outcome};
+use crate::sync::group::{SyncGroup, WriteResult};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ pub(crate) struct Mailbox {
 
 #[derive(Default)]
 pub(crate) struct Messages {
-    pub(crate) group: Option<Arc<Group>>,
-    pub(crate) outcome: Option<Outcome>,
+    pub(crate) group: Option<Arc<SyncGroup>>,
+    pub(crate) outcome: Option<WriteResult>,
     /// Segments to retire, with the first segment that remains.
     pub(crate) retirements: VecDeque<(u64, Vec<Retired>)>,
     /// The first failure to retire segments.
@@ -30,8 +30,8 @@ pub(crate) struct Messages {
 }
 
 /// A task for the worker.
-pub(crate) enum Task {
-    Write(Arc<Group>),
+pub(crate) enum SyncTask {
+    Write(Arc<SyncGroup>),
     Retire(u64, Vec<Retired>),
     PrepareSegment,
     Stop,
@@ -39,17 +39,17 @@ pub(crate) enum Task {
 
 impl Messages {
     /// The next task. `prepare` is whether the next segment still needs preparation.
-    pub(crate) fn next_task(&mut self, prepare: bool) -> Option<Task> {
+    pub(crate) fn next_task(&mut self, prepare: bool) -> Option<SyncTask> {
         if let Some(group) = self.group.take() {
-            return Some(Task::Write(group));
+            return Some(SyncTask::Write(group));
         }
         if let Some((first_segment, retired)) = self.retirements.pop_front() {
-            return Some(Task::Retire(first_segment, retired));
+            return Some(SyncTask::Retire(first_segment, retired));
         }
         if self.stop {
-            return Some(Task::Stop);
+            return Some(SyncTask::Stop);
         }
-        prepare.then_some(Task::PrepareSegment)
+        prepare.then_some(SyncTask::PrepareSegment)
     }
 }
 
@@ -59,7 +59,7 @@ impl Mailbox {
     }
 
     /// Publishes the outcome of a group.
-    pub(crate) fn publish(&self, outcome: Outcome) {
+    pub(crate) fn publish(&self, outcome: WriteResult) {
         let mut messages = self.lock();
         messages.outcome = Some(outcome);
         self.outcome_ready.store(true, Ordering::Release);
@@ -70,7 +70,7 @@ impl Mailbox {
     }
 
     /// Takes the published outcome, if there is one.
-    pub(crate) fn take_outcome(&self) -> Option<Outcome> {
+    pub(crate) fn take_outcome(&self) -> Option<WriteResult> {
         if !self.outcome_ready.load(Ordering::Acquire) {
             return None;
         }

@@ -5,7 +5,7 @@ use crate::medium::Area;
 use crate::segments::Retired;
 use crate::segments::SegmentAllocator;
 use crate::sync::executor::{SyncExecutor, SyncWorker};
-use crate::sync::group::{Group, Outcome};
+use crate::sync::group::{SyncGroup, WriteResult};
 use crate::sync::mailbox::Mailbox;
 use crate::sync::worker::{Wake, Worker};
 use parking_lot::{Mutex, MutexGuard};
@@ -28,7 +28,7 @@ pub(crate) struct SyncThread {
     /// `None` once stopped.
     running: Option<Running>,
     waiting: Option<DiskFull>,
-    in_flight: Option<Arc<Group>>,
+    in_flight: Option<Arc<SyncGroup>>,
 }
 
 /// Where the worker runs. See [`Driver`].
@@ -44,7 +44,7 @@ enum Running {
 
 /// A group that did not fit on the disk. It is submitted again after [`FULL_RETRY`].
 struct DiskFull {
-    group: Arc<Group>,
+    group: Arc<SyncGroup>,
     since: Instant,
     error: Arc<str>,
 }
@@ -91,7 +91,7 @@ impl SyncThread {
     }
 
     /// The group that was submitted and is not durable yet.
-    pub(crate) fn unfinished(&self) -> Option<&Arc<Group>> {
+    pub(crate) fn unfinished(&self) -> Option<&Arc<SyncGroup>> {
         self.in_flight.as_ref().or_else(|| self.waiting.as_ref().map(|full| &full.group))
     }
 
@@ -101,7 +101,7 @@ impl SyncThread {
     }
 
     /// Submits a group. The worker must be idle.
-    pub(crate) fn submit(&mut self, group: Arc<Group>) {
+    pub(crate) fn submit(&mut self, group: Arc<SyncGroup>) {
         assert!(self.in_flight.is_none(), "one group at a time is in flight");
         self.in_flight = Some(Arc::clone(&group));
         self.mailbox.lock().group = Some(group);
@@ -125,7 +125,7 @@ impl SyncThread {
 
     /// Takes the outcome of the group in flight, if there is one. Returns the group as well, unless
     /// the disk was full: then the group is retried after a delay.
-    pub(crate) fn poll(&mut self) -> Option<(Outcome, Option<Arc<Group>>)> {
+    pub(crate) fn poll(&mut self) -> Option<(WriteResult, Option<Arc<SyncGroup>>)> {
         if self.retry_is_due()
             && let Some(full) = self.waiting.take()
         {

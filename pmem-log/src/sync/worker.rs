@@ -4,8 +4,8 @@ use crate::error::Failure;
 use crate::medium::Area;
 use crate::segments::Retired;
 use crate::segments::{SegmentAllocator, ZeroFill};
-use crate::sync::group::{Group, Outcome, Piece};
-use crate::sync::mailbox::{Mailbox, Task};
+use crate::sync::group::{Piece, SyncGroup, WriteResult};
+use crate::sync::mailbox::{Mailbox, SyncTask};
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
@@ -100,7 +100,7 @@ impl Worker {
         // Without an outcome the log would wait forever for the group in flight.
         let result =
             Err(Failure::Fatal("the sync thread panicked; this is a bug, please report it".into()));
-        self.report(Outcome { made: Vec::new(), syncs: 0, nanos: 0, result });
+        self.report(WriteResult { made: Vec::new(), syncs: 0, nanos: 0, result });
     }
 
     /// Runs tasks until the log stops the worker or a write fails.
@@ -113,7 +113,7 @@ impl Worker {
         }
     }
 
-    fn wait_for_task(&self) -> Task {
+    fn wait_for_task(&self) -> SyncTask {
         let mut messages = self.mailbox.lock();
         loop {
             if let Some(task) = messages.next_task(self.should_prepare()) {
@@ -124,22 +124,22 @@ impl Worker {
     }
 
     /// Returns whether the worker continues.
-    fn run_task(&mut self, task: Task) -> bool {
+    fn run_task(&mut self, task: SyncTask) -> bool {
         match task {
-            Task::Stop => false,
-            Task::Retire(first_segment, retired) => {
+            SyncTask::Stop => false,
+            SyncTask::Retire(first_segment, retired) => {
                 self.retire(first_segment, retired);
                 true
             }
-            Task::PrepareSegment => {
+            SyncTask::PrepareSegment => {
                 self.prepare = self.prepare_step();
                 true
             }
-            Task::Write(group) => self.write_and_report(group),
+            SyncTask::Write(group) => self.write_and_report(group),
         }
     }
 
-    fn write_and_report(&mut self, group: Arc<Group>) -> bool {
+    fn write_and_report(&mut self, group: Arc<SyncGroup>) -> bool {
         let segment_before = self.current.0;
         let bytes = group.len();
         let outcome = self.write(&group);
@@ -186,7 +186,7 @@ impl Worker {
         }
     }
 
-    fn write(&mut self, group: &Group) -> Outcome {
+    fn write(&mut self, group: &SyncGroup) -> WriteResult {
         let begin = Instant::now();
         let mut made = Vec::new();
         let first = self.finished;
@@ -197,12 +197,12 @@ impl Worker {
         }
 
         let nanos = u64::try_from(begin.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        Outcome { made, syncs, nanos, result }
+        WriteResult { made, syncs, nanos, result }
     }
 
     fn write_pieces(
         &mut self,
-        group: &Group,
+        group: &SyncGroup,
         made: &mut Vec<(u64, Arc<dyn Area>)>,
     ) -> Result<(), Failure> {
         for piece in &group.pieces[self.finished..] {
@@ -221,7 +221,7 @@ impl Worker {
         self.allocator.record_durable(group.end, group.promised)
     }
 
-    fn report(&self, outcome: Outcome) {
+    fn report(&self, outcome: WriteResult) {
         self.mailbox.publish(outcome);
         (self.wake)();
     }

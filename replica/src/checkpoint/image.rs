@@ -4,7 +4,7 @@
 use crate::checkpoint::view::{CheckpointView, Pieces};
 use crate::state::durable::Durable;
 use crate::state::omissions::Omissions;
-use crate::state::parts::Parts;
+use crate::state::parts::SplitBatch;
 use crate::state::state_machine::AnyStateMachine;
 use crate::state::version::UnsupportedVersion;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -73,7 +73,7 @@ pub(crate) struct Preamble {
     pub(crate) head: Head,
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
-    pub(crate) parts: Parts,
+    pub(crate) parts: SplitBatch,
 }
 
 impl Preamble {
@@ -92,7 +92,7 @@ impl Preamble {
             configurations,
             contents,
         };
-        Self { head, sessions, omissions: Omissions::default(), parts: Parts::default() }
+        Self { head, sessions, omissions: Omissions::default(), parts: SplitBatch::default() }
     }
 
     /// Restores `machine` from the rest of the image.
@@ -257,7 +257,7 @@ impl Head {
 pub(crate) struct Source {
     head: Option<Head>,
     omissions: Omissions,
-    parts: Parts,
+    parts: SplitBatch,
     sessions: SessionTable,
     /// The last session that was serialized, or `None` once all of them are.
     after: Option<u64>,
@@ -341,7 +341,7 @@ pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
     let head = read_head(image)?;
     let mut sessions = SessionTable::restored(head.session_times);
     let mut omissions = Omissions::default();
-    let mut parts = Parts::default();
+    let mut parts = SplitBatch::default();
     loop {
         match read_section(image)? {
             (OMISSIONS, section) => {
@@ -430,7 +430,7 @@ mod tests {
         }
         let mut omissions = Omissions::default();
         omissions.note((Slot(3), 4), false);
-        let mut parts = Parts::default();
+        let mut parts = SplitBatch::default();
         let part = quorate_consensus::batch::Part { total: 9, offset: 0, bytes: b"part" };
         parts.add(&part.to_batch().into());
         Preamble { head, sessions, omissions, parts }

@@ -37,7 +37,7 @@ const COMMANDS_MAX: u32 = 1024;
 
 /// Commands whose callers, `C`, have all asked for the same terms, `K`.
 #[derive(Debug)]
-pub(crate) struct Batch<K, C> {
+pub(crate) struct CallerBatch<K, C> {
     pub(crate) key: K,
     pub(crate) count: u32,
     pub(crate) commands: Commands,
@@ -48,7 +48,7 @@ pub(crate) struct Batch<K, C> {
 #[derive(Debug)]
 pub(crate) struct Batches<K, C> {
     /// Oldest first.
-    pub(crate) queue: VecDeque<Batch<K, C>>,
+    pub(crate) queue: VecDeque<CallerBatch<K, C>>,
     /// The unused rest of the current chunk.
     space: Buffer,
     pool: Option<Arc<BufferPool>>,
@@ -200,7 +200,7 @@ impl<K: PartialEq> SharedBatches<K> {
     ) -> Ticket {
         let mut callers = Completer::default();
         let ticket = callers.add_caller();
-        batches.queue.push_back(Batch { key, count, commands, callers });
+        batches.queue.push_back(CallerBatch { key, count, commands, callers });
         self.has_batches.store(true, Ordering::Relaxed);
         ticket
     }
@@ -211,7 +211,7 @@ impl<K: PartialEq> SharedBatches<K> {
     }
 
     /// Takes all batches, including the open one, by swapping them with `empty`.
-    pub(crate) fn take(&self, empty: &mut VecDeque<Batch<K, Completer>>) {
+    pub(crate) fn take(&self, empty: &mut VecDeque<CallerBatch<K, Completer>>) {
         let mut batches = self.lock_after_writer();
         std::mem::swap(&mut batches.queue, empty);
         self.has_batches.store(false, Ordering::Relaxed);

@@ -45,8 +45,8 @@ pub(crate) enum Framing {
 #[derive(Debug, Default)]
 struct Completion {
     /// The outcome for all callers. It is never set if the completer was split.
-    outcome: OnceLock<Result<Replies, Failure>>,
-    callers: Mutex<Callers>,
+    outcome: OnceLock<Result<BatchReplies, Failure>>,
+    callers: Mutex<Waiters>,
     /// Whether `outcome` is set, but some callers have not been woken yet.
     needs_relay: AtomicBool,
     /// Whether any caller has dropped its ticket early.
@@ -55,14 +55,14 @@ struct Completion {
 
 /// The replies to a batch, as items.
 #[derive(Debug)]
-struct Replies {
+struct BatchReplies {
     items: Bytes,
     /// Where the replies of the second and later callers start.
     starts: Vec<u32>,
 }
 
 #[derive(Debug, Default)]
-struct Callers {
+struct Waiters {
     /// Indexed by the caller's position in the batch, and only as long as needed.
     states: Vec<State>,
     /// The number of states that are `Waiting`.
@@ -104,7 +104,7 @@ pub(crate) struct Ticket {
     is_redeemed: bool,
 }
 
-impl Replies {
+impl BatchReplies {
     fn new(items: Bytes, callers: u32) -> Self {
         let mut rest = &items[..];
         let next_start = |_| {
@@ -135,7 +135,7 @@ impl Replies {
     }
 }
 
-impl Callers {
+impl Waiters {
     /// Returns the old state. Drop it only after unlocking, because a waker runs foreign code.
     #[inline]
     fn replace(&mut self, position: u32, state: State) -> State {
@@ -242,7 +242,7 @@ impl Completer {
     /// that are still waiting.
     #[must_use]
     pub(crate) fn reply(mut self, items: Bytes) -> Option<Relay> {
-        let replies = Replies::new(items, self.callers());
+        let replies = BatchReplies::new(items, self.callers());
         self.complete(Ok(replies));
         let needs_relay = self.completion.needs_relay.load(Ordering::Relaxed);
         needs_relay.then(|| Relay(Arc::clone(&self.completion)))
@@ -252,7 +252,7 @@ impl Completer {
         self.complete(Err(failure));
     }
 
-    fn complete(&mut self, outcome: Result<Replies, Failure>) {
+    fn complete(&mut self, outcome: Result<BatchReplies, Failure>) {
         let completion = &*self.completion;
         let positions = std::mem::take(&mut self.callers);
         if self.is_split {
@@ -342,7 +342,7 @@ impl Ticket {
         let _waker = callers.replace(self.position, State::Idle);
         drop(callers);
         self.is_redeemed = true;
-        Poll::Ready(outcome.and_then(|items| Replies::new(items, 1).of(0, self.framing)))
+        Poll::Ready(outcome.and_then(|items| BatchReplies::new(items, 1).of(0, self.framing)))
     }
 
     #[cold]
@@ -378,7 +378,7 @@ mod tests {
         put_item(&mut items, &vec![0; Value::LARGE_BYTES]);
         let items = items.freeze();
 
-        let short = Replies::new(items.clone(), 2).of(0, Framing::Bare);
+        let short = BatchReplies::new(items.clone(), 2).of(0, Framing::Bare);
         assert!(short.is_ok_and(|reply| reply == "short" && items.is_unique()));
     }
 }

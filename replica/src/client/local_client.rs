@@ -1,6 +1,6 @@
 //! [`LocalClient`], which proposes commands for a service that runs on the replica's thread.
 
-use crate::client::batches::{Batch, Batches, JOINING_BYTES_MAX};
+use crate::client::batches::{Batches, CallerBatch, JOINING_BYTES_MAX};
 use crate::client::commands::Commands;
 use crate::client::completion::{Framing, Relay};
 use crate::client::outcome::{Failure, Reason};
@@ -81,7 +81,7 @@ impl LocalClient {
     fn start_batch(&mut self, id: u64, count: u32, commands: Commands, framing: Framing) {
         let callers = LocalIds { first: id, rest: VecDeque::new(), framing };
         let key = (self.terms, framing);
-        self.batches.queue.push_back(Batch { key, count, commands, callers });
+        self.batches.queue.push_back(CallerBatch { key, count, commands, callers });
     }
 
     /// Sets the timeout of the following proposals: see [`crate::Handle::with_timeout`].
@@ -97,7 +97,7 @@ impl LocalClient {
     /// Takes the oldest batch, for a replica whose requests time out after `default_timeout`.
     #[inline]
     pub(crate) fn next_request(&mut self, default_timeout: Nanos) -> Option<Request> {
-        let Batch { key: (mut terms, _), count, commands, callers } =
+        let CallerBatch { key: (mut terms, _), count, commands, callers } =
             self.batches.queue.pop_front()?;
         if !terms.is_explicit {
             terms.timeout = default_timeout;

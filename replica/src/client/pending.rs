@@ -23,7 +23,7 @@ const WOULD_DEADLOCK: Failure = Failure::Unknown(Reason::InsideStateMachine);
 /// The future outcome of a request. Await it, or call [`Pending::wait`] outside async code.
 #[derive(Debug)]
 pub struct Pending<T = Bytes> {
-    outcome: Outcome<T>,
+    outcome: PendingState<T>,
     /// Applied to a reply before the caller gets it.
     finish: fn(T) -> Result<T, Failure>,
     work: Option<Arc<dyn WaitingWork>>,
@@ -41,7 +41,7 @@ pub trait WaitingWork: std::fmt::Debug + Send + Sync {
 }
 
 #[derive(Debug)]
-enum Outcome<T> {
+enum PendingState<T> {
     Receiving(oneshot::Receiver<Result<T, Failure>>),
     /// Only for `T = Bytes`. The function is the identity, and proves that. The ticket does
     /// the work of `finish` itself.
@@ -86,8 +86,8 @@ impl Pending {
     #[inline]
     pub(crate) fn batched(ticket: Result<Ticket, Reason>) -> Self {
         let outcome = match ticket {
-            Ok(ticket) => Outcome::Batched(ticket, std::convert::identity),
-            Err(reason) => Outcome::Known(Err(Failure::Rejected(reason))),
+            Ok(ticket) => PendingState::Batched(ticket, std::convert::identity),
+            Err(reason) => PendingState::Known(Err(Failure::Rejected(reason))),
         };
         Self { outcome, finish: Ok, work: None }
     }
@@ -95,7 +95,7 @@ impl Pending {
     /// For a reply with a single item: resolves to that item's content.
     #[inline]
     pub(crate) fn single(mut self) -> Self {
-        if let Outcome::Batched(ticket, _) = &mut self.outcome {
+        if let PendingState::Batched(ticket, _) = &mut self.outcome {
             ticket.framing = Framing::Bare;
             return self;
         }
@@ -109,17 +109,17 @@ impl Pending {
 
 impl<T> Pending<T> {
     pub(crate) fn receiving(receiver: oneshot::Receiver<Result<T, Failure>>) -> Self {
-        Self { outcome: Outcome::Receiving(receiver), finish: Ok, work: None }
+        Self { outcome: PendingState::Receiving(receiver), finish: Ok, work: None }
     }
 
     pub(crate) fn known(outcome: Result<T, Failure>) -> Self {
-        Self { outcome: Outcome::Known(outcome), finish: Ok, work: None }
+        Self { outcome: PendingState::Known(outcome), finish: Ok, work: None }
     }
 
     /// Works on the outcome for as long as possible, and calls `pause` between attempts.
     fn work_while_waiting(&self, pause: fn()) {
         let Some(work) = &self.work else { return };
-        let Outcome::Receiving(receiver) = &self.outcome else { return };
+        let PendingState::Receiving(receiver) = &self.outcome else { return };
         while receiver.is_empty() && guard::may_block() && work.advance() {
             if receiver.is_empty() {
                 pause();
@@ -138,10 +138,10 @@ impl<T> Pending<T> {
         // The replica may need this core.
         self.work_while_waiting(std::thread::yield_now);
         let outcome = match self.outcome {
-            Outcome::Known(outcome) => outcome,
+            PendingState::Known(outcome) => outcome,
             _ if !guard::may_block() => Err(WOULD_DEADLOCK),
-            Outcome::Batched(ticket, convert) => block_on(ticket).map(convert),
-            Outcome::Receiving(receiver) => receiver.blocking_recv().unwrap_or(Err(LOST)),
+            PendingState::Batched(ticket, convert) => block_on(ticket).map(convert),
+            PendingState::Receiving(receiver) => receiver.blocking_recv().unwrap_or(Err(LOST)),
         };
         outcome.and_then(self.finish)
     }
@@ -158,23 +158,23 @@ impl<T> Pending<T> {
     pub fn spin_wait(mut self, limit: Duration) -> Result<T, Failure> {
         let start = Instant::now();
         self.work_while_waiting(std::hint::spin_loop);
-        while let Outcome::Batched(ticket, convert) = &mut self.outcome
+        while let PendingState::Batched(ticket, convert) = &mut self.outcome
             && guard::may_block()
         {
             if let Some(outcome) = ticket.try_redeem() {
-                self.outcome = Outcome::Known(outcome.map(*convert));
+                self.outcome = PendingState::Known(outcome.map(*convert));
             } else if start.elapsed() >= limit {
                 break;
             } else {
                 std::hint::spin_loop();
             }
         }
-        while let Outcome::Receiving(receiver) = &mut self.outcome
+        while let PendingState::Receiving(receiver) = &mut self.outcome
             && guard::may_block()
         {
             match receiver.try_recv() {
-                Ok(outcome) => self.outcome = Outcome::Known(outcome),
-                Err(TryRecvError::Closed) => self.outcome = Outcome::Known(Err(LOST)),
+                Ok(outcome) => self.outcome = PendingState::Known(outcome),
+                Err(TryRecvError::Closed) => self.outcome = PendingState::Known(Err(LOST)),
                 Err(TryRecvError::Empty) if start.elapsed() >= limit => break,
                 Err(TryRecvError::Empty) => std::hint::spin_loop(),
             }
@@ -216,10 +216,10 @@ impl<T: Unpin> Future for Pending<T> {
             work.release();
         }
         let outcome = match &mut self.outcome {
-            Outcome::Known(outcome) => std::mem::replace(outcome, Err(LOST)),
+            PendingState::Known(outcome) => std::mem::replace(outcome, Err(LOST)),
             _ if guard::is_executing() => Err(WOULD_DEADLOCK),
-            Outcome::Batched(ticket, convert) => return ticket.poll(context).map_ok(*convert),
-            Outcome::Receiving(receiver) => {
+            PendingState::Batched(ticket, convert) => return ticket.poll(context).map_ok(*convert),
+            PendingState::Receiving(receiver) => {
                 ready!(Pin::new(receiver).poll(context)).unwrap_or(Err(LOST))
             }
         };

@@ -1,6 +1,6 @@
 //! The queue between this process's clients and the replica's thread.
 
-use crate::client::batches::{Batch, SharedBatches};
+use crate::client::batches::{CallerBatch, SharedBatches};
 use crate::client::commands::Commands;
 use crate::client::completion::{Completer, Framing, Ticket};
 use crate::client::operations::Operation;
@@ -151,9 +151,11 @@ pub(crate) struct BatchKey {
     pub(crate) fence: Option<Ballot>,
 }
 
-impl From<Batch<BatchKey, Completer>> for Request {
+impl From<CallerBatch<BatchKey, Completer>> for Request {
     #[inline]
-    fn from(Batch { key, count, commands, callers }: Batch<BatchKey, Completer>) -> Self {
+    fn from(
+        CallerBatch { key, count, commands, callers }: CallerBatch<BatchKey, Completer>,
+    ) -> Self {
         let caller = Caller::Handle(callers);
         let proposal = Proposal { count, commands, fence: key.fence, caller };
         Self { terms: key.terms, body: Body::Proposal(proposal) }

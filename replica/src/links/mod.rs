@@ -39,6 +39,14 @@ use quorate_transport::{Channel, Event, PostError, RegionError, RegionId, Transp
 /// How long a peer has to send its bootstrap record after both channels come up.
 const IDENTIFICATION_TIMEOUT: Nanos = Nanos::from_millis(2_000);
 
+/// Which rings and rows [`Links::receive`] reads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Scope {
+    All,
+    /// Only those in which [`Links::find_input`] has found something.
+    Found,
+}
+
 /// The transport and the channels of all peers.
 pub(crate) struct Links {
     pub(crate) transport: Box<dyn Transport>,
@@ -187,12 +195,10 @@ impl Links {
         !self.events.is_empty()
     }
 
-    /// Postpones this iteration's poll until [`Links::finish_turn`]. Returns false if that is not
-    /// possible because an earlier poll has left events.
+    /// Postpones this iteration's poll until [`Links::finish_turn`], unless it polls after all.
     #[inline]
-    pub(crate) fn postpone_poll(&mut self) -> bool {
+    pub(crate) fn postpone_poll(&mut self) {
         self.is_poll_postponed = true;
-        self.events.is_empty()
     }
 
     /// Sends what this iteration has posted, and then polls if the poll was postponed. Returns

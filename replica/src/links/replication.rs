@@ -1,6 +1,6 @@
 //! Sends and receives log records and rows over the data channels.
 
-use super::Links;
+use super::{Links, Scope};
 use crate::clock::Clock;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Nanos, Paxos, Row, RowFlags, Shipment, Slot};
@@ -13,23 +13,22 @@ const RECEIVED_BYTES_PER_TURN: u64 = 4 << 20;
 
 impl Links {
     /// Processes the records and rows that peers have written, and returns whether there were any.
-    /// Stops taking records once they exceed `room` bytes. If `only_found` is set, it only reads
-    /// the rings and rows in which [`Links::find_input`] found something.
+    /// Stops taking records once they exceed `room` bytes.
     pub(crate) fn receive(
         &mut self,
         core: &mut Paxos,
         now: Nanos,
         room: usize,
-        only_found: bool,
+        scope: Scope,
     ) -> bool {
-        let hints = self.has_hints || only_found;
+        let hints = self.has_hints || scope == Scope::Found;
         let mut busy = false;
         for at in 0..self.channels.len() {
             if self.channels[at].data_up && self.channels[at].data_identified {
                 // If we have no capacity, the ring fills up, which applies backpressure to the
                 // leader.
                 busy |= self.receive_records(core, at, now, hints, room);
-                busy |= self.receive_row(core, at, now, hints, only_found, room > 0);
+                busy |= self.receive_row(core, at, now, hints, scope, room > 0);
             }
         }
         busy
@@ -82,7 +81,7 @@ impl Links {
         at: usize,
         now: Nanos,
         hints: bool,
-        is_found: bool,
+        scope: Scope,
         has_room: bool,
     ) -> bool {
         let channels = &mut self.channels[at];
@@ -94,7 +93,10 @@ impl Links {
 
         let peer = channels.peer;
         let (reader, transport) = (&mut channels.row_reader, self.transport.as_ref());
-        let row = if is_found { reader.read(transport) } else { reader.poll(transport) };
+        let row = match scope {
+            Scope::Found => reader.read(transport),
+            Scope::All => reader.poll(transport),
+        };
         let Some((row, credit)) = row else { return false };
         channels.clock_ms = Some(row.clock_ms).filter(|clock_ms| *clock_ms > 0);
         channels.on_credit(now, &row, credit);

@@ -13,10 +13,17 @@ pub(crate) struct Environment {
     pub(crate) shared: Arc<Shared>,
     pub(crate) clock: Clock,
     /// The [`Clock::offset`] of `clock`, or `None` before the first iteration.
-    pub(crate) clock_offset: Option<i128>,
+    clock_offset: Option<i128>,
+    /// Whether a command may have arrived after this iteration read the clock.
+    has_late_arrivals: bool,
 }
 
 impl Environment {
+    pub(crate) fn new(options: NodeOptions, shared: Arc<Shared>) -> Self {
+        let clock = Clock::default();
+        Self { options, shared, clock, clock_offset: None, has_late_arrivals: false }
+    }
+
     /// The time at which this iteration began.
     pub(crate) fn now(&self) -> Nanos {
         self.clock.now
@@ -28,10 +35,22 @@ impl Environment {
         self.shared.clock_start.get().map_or(self.now(), |start| clock::elapsed(*start))
     }
 
+    /// Called when a command arrives from another thread or replica during an iteration.
+    pub(crate) fn on_arrival(&mut self) {
+        self.has_late_arrivals = true;
+    }
+
+    /// A time that is not before the arrival of any waiting command, for a batch's timestamp. This
+    /// avoids reading the clock if all of them were already there when the iteration began.
+    pub(crate) fn after_arrivals(&self) -> Nanos {
+        if self.has_late_arrivals { self.precise_now() } else { self.now() }
+    }
+
     /// Sets the clock at the start of an iteration. Returns whether a clock was set or stopped
     /// since the last iteration, for example because the host was suspended.
     pub(crate) fn set_clock(&mut self, clock: Clock) -> bool {
         self.clock = clock;
+        self.has_late_arrivals = false;
         let previous = self.clock_offset.replace(clock.offset());
         previous.is_some_and(|previous| (clock.offset() - previous).abs() > CLOCK_JUMP_NANOS)
     }

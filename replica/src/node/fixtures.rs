@@ -4,7 +4,6 @@ use super::environment::Environment;
 use super::log::ReplicaLog;
 use super::status::report::{Metrics, initial_status};
 use crate::client::request::Shared;
-use crate::clock::Clock;
 use crate::options::NodeOptions;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{
@@ -78,7 +77,7 @@ impl Leader {
         let status = initial_status(&options, Default::default(), &log, &Metrics::new());
         let shared = Shared::new(Arc::new(NoWake), None, status, &options);
         let log = ReplicaLog::new(log, recovered, &options);
-        let env = Environment { options, shared, clock: Clock::default(), clock_offset: None };
+        let env = Environment::new(options, shared);
         let mut leader = Self { env, core, log, disk };
         leader.sync();
         assert_eq!(leader.core.commit_slot(), Slot(1));

@@ -16,6 +16,7 @@ mod application;
 mod checkpoints;
 mod environment;
 mod events;
+mod fast_path;
 #[cfg(test)]
 mod fixtures;
 mod integrity;
@@ -36,10 +37,12 @@ use crate::client::local_client::LocalClient;
 use crate::client::outcome::Reason;
 use crate::client::request::Shared;
 use crate::clock::Clock;
+use crate::links::Scope;
 use crate::options::NodeOptions;
 use crate::state::state_machine::AnyStateMachine;
 use crate::status::stages::Stage;
 use application::Frozen;
+use fast_path::Path;
 use parts::{Parts, Running};
 use quorate_consensus::{BootstrapRecord, Member, Message, Nanos, NodeId, Paxos};
 use quorate_pmem_log::{Log, Recovered};
@@ -61,15 +64,16 @@ pub struct Turn {
 pub struct Node {
     parts: Parts,
     phase: Phase,
-    /// Whether the last iteration left nothing to do.
+    /// The path of the current iteration, or of the last one.
+    path: Path,
+    /// Whether the last iteration left nothing to do. If so, only new input or a timer can change
+    /// that, which is what makes [`Node::has_work`] cheap.
     is_settled: bool,
-    /// Whether [`Node::has_work`] has just found work that does not depend on the transport's
-    /// events.
-    can_react: bool,
-    /// Whether the last iteration skipped its input in favor of the front end's proposals.
-    has_skipped_input: bool,
-    /// Whether this iteration sends after its tasks instead of before them.
-    is_send_postponed: bool,
+    /// Whether [`Node::has_work`] has just found a record, a row or a request, which the next
+    /// iteration can take without polling the transport.
+    has_found_input: bool,
+    /// Whether [`Node::hand_over_replies`] let the last iteration skip its end.
+    has_skipped_end: bool,
 }
 
 /// A replica bootstraps at most once in its data directory's lifetime, and then runs.
@@ -114,10 +118,10 @@ impl Node {
         Ok(Self {
             parts,
             phase,
+            path: Path::Full,
             is_settled: false,
-            can_react: false,
-            has_skipped_input: false,
-            is_send_postponed: false,
+            has_found_input: false,
+            has_skipped_end: false,
         })
     }
 
@@ -199,8 +203,8 @@ impl Node {
                 || env.shared.has_requests()
                 || checkpoints.worker().has_results();
         }
-        self.can_react = links.find_input() || env.shared.has_requests();
-        self.can_react || links.has_events() || checkpoints.worker().has_results()
+        self.has_found_input = links.find_input() || env.shared.has_requests();
+        self.has_found_input || links.has_events() || checkpoints.worker().has_results()
     }
 
     /// Takes `client`'s proposals for the next iteration, and gives it the outcomes since the last
@@ -249,43 +253,44 @@ impl Node {
     /// Runs the first half of an iteration, up to the state machine's tasks ([`Node::next_task`]):
     /// it receives, decides and sends. Returns whether there was anything to do.
     ///
-    /// The tasks come last, so that no vote or record has to wait for the state machine. Unless a
-    /// timer is due, the iteration first handles whatever triggered it, which is either the front
-    /// end's proposals or input that [`Node::has_work`] found in memory. In that case it leaves
-    /// polling the transport, which can take system calls, to [`Node::end_turn`].
+    /// The tasks come last, so that no vote or record has to wait for the state machine.
     pub fn begin_turn(&mut self, clock: Clock) -> bool {
         let has_jumped = self.parts.env.set_clock(clock);
         let counters = &mut self.parts.metrics.counters;
         counters.steps += 1;
-        self.parts.has_late_arrivals = false;
         let has_proposals = self.parts.inbox.date(clock.now);
         self.parts.application.renew_budget(counters.commands_applied);
         self.parts.clients.reads.renew_budget();
 
-        // A front end that proposes in every pass must not starve the input.
-        let may_skip_input = has_proposals && !self.has_skipped_input;
-        let can_react = std::mem::take(&mut self.can_react);
-        let mut has_reacted = false;
+        let has_found_input = std::mem::take(&mut self.has_found_input);
+        // Never skip the input twice in a row, or a front end that always proposes would starve it.
+        let wanted = if has_proposals && self.path != Path::Proposals {
+            Path::Proposals
+        } else if has_found_input {
+            Path::Input
+        } else {
+            Path::Full
+        };
+        let mut path = Path::Full;
         if let Some(mut running) = self.running() {
             running.read_clock(has_jumped);
-            has_reacted = (may_skip_input || can_react) && running.react(may_skip_input);
+            path = running.enter(wanted);
         }
-        self.has_skipped_input = may_skip_input && has_reacted;
 
-        // The fast path counts as work, so the thread does not block after it. That matters,
-        // because the postponed poll may consume the wake-up for a record that this iteration has
-        // not read.
-        let mut busy = has_reacted || self.take_all_input();
-
+        // A fast path counts as work, so the thread does not block after it. That matters, because
+        // the postponed poll may consume the wake-up for a record that this iteration has not read.
+        let mut busy = if path == Path::Full { self.take_all_input() } else { true };
         self.parts.take_requests();
-        let Some(mut running) = self.running() else { return busy };
-        let replies_first = has_reacted && running.has_only_replies_left();
-        if replies_first {
-            running.sample(&[Stage::Persisted, Stage::Voted, Stage::Committed]);
-        } else {
-            busy |= running.send();
+
+        if let Some(mut running) = self.running() {
+            if path == Path::Input && running.has_only_replies_left() {
+                running.sample(&[Stage::Persisted, Stage::Voted, Stage::Committed]);
+                path = Path::Replies;
+            } else {
+                busy |= running.send();
+            }
         }
-        self.is_send_postponed = replies_first;
+        self.path = path;
         busy
     }
 
@@ -300,7 +305,7 @@ impl Node {
         busy |= self.receive_events();
         match self.running() {
             Some(mut running) => {
-                busy |= running.take_input(false);
+                busy |= running.take_input(Scope::All);
                 running.run_timers();
             }
             None => self.continue_bootstrap(),
@@ -339,22 +344,27 @@ impl Node {
         }
     }
 
-    /// If outcomes are waiting for the front end, sends what this iteration wrote and returns true.
-    /// The caller may then skip [`Node::end_turn`], but never twice in a row.
+    /// Returns true if the caller should skip [`Node::end_turn`] and run the front end at once,
+    /// because outcomes are waiting for it. What this iteration wrote has then been sent.
+    ///
+    /// A reply, and the proposal that often follows it, take priority over housekeeping. The next
+    /// iteration catches up while that proposal is in flight, so it never skips its end.
     #[inline]
     pub fn hand_over_replies(&mut self) -> bool {
         let has_replies = !self.parts.clients.sessions.callers.outcomes.is_empty();
-        if has_replies {
+        self.has_skipped_end = has_replies && !self.has_skipped_end;
+        if self.has_skipped_end {
             self.parts.links.transport.flush();
             self.is_settled = false;
         }
-        has_replies
+        self.has_skipped_end
     }
 
     /// Finishes an iteration by sending what it wrote and doing the housekeeping that no commit
     /// waits for. `busy` says whether it had any work, including tasks.
     pub fn end_turn(&mut self, mut busy: bool) -> Turn {
-        if std::mem::take(&mut self.is_send_postponed) {
+        if self.path == Path::Replies {
+            self.path = Path::Input;
             busy |= self.running().is_some_and(|mut running| running.send());
         }
         // Do this last, so that one system call per peer carries everything this iteration

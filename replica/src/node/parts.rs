@@ -30,8 +30,6 @@ pub(crate) struct Parts {
     pub(crate) scrub: Scrub,
     pub(crate) divergence: Divergence,
     pub(crate) inbox: Inbox,
-    /// Whether a command may have arrived after this iteration read the clock.
-    pub(crate) has_late_arrivals: bool,
     pub(crate) batcher: Batcher,
     pub(crate) monitor: Monitor,
     pub(crate) busy_timer: BusyTimer,

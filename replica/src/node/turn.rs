@@ -2,14 +2,14 @@
 //! for that order.
 //!
 //! A full [`crate::Node::begin_turn`] runs `read_clock`, `take_input`, `run_timers` and `send`. The
-//! state machine then runs its tasks, and the iteration ends. On the fast path, `react` replaces
-//! the two middle steps, and `send` may be postponed until after the tasks.
+//! state machine then runs its tasks, and the iteration ends. `fast_path.rs` describes the
+//! shortcuts that the three iterations of a commit take.
 //!
 //! Each step only runs if it has work to do, and that check is in this file, next to the call. This
-//! matters for latency, because a commit takes three iterations and each of them needs only a few
-//! steps. The other steps run after the commit's write has been posted; see [`Running::react`].
+//! matters for latency, because most iterations need only a few of the steps.
 
 use crate::client::outcome::Reason;
+use crate::links::Scope;
 use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::{Parts, Running};
 use crate::node::requests::availability::Observation;
@@ -47,37 +47,17 @@ impl Running<'_> {
         }
     }
 
-    /// The fast path. It only handles whatever triggered this iteration, so that the resulting
-    /// write is posted as early as possible. With `skips_input` that means the front end's
-    /// proposals, and otherwise the records, rows and requests. Returns false if the iteration must
-    /// process all of its input instead.
-    ///
-    /// To the protocol, input that we leave for the next iteration is just a message that arrives a
-    /// little later. Timers are different, because they must not expire while heartbeats are
-    /// waiting to be read.
-    #[inline]
-    pub(crate) fn react(&mut self, skips_input: bool) -> bool {
-        let now = self.parts.env.now();
-        let is_timer_due = now >= self.core.poll_timeout() || self.parts.are_checks_due();
-        if is_timer_due || !self.parts.links.postpone_poll() {
-            return false;
-        }
-        self.core.update_time(now);
-        skips_input || self.take_input(true) || self.parts.env.shared.has_requests()
-    }
-
     /// Passes all input to the core: records and rows, finished fsyncs, and the checkpoint worker's
     /// results. Returns whether there was any.
     ///
     /// This runs before the timers. Otherwise, after the process has been paused, they would expire
-    /// even though the heartbeats that satisfy them are waiting in memory. For `only_found`, see
-    /// [`crate::links::Links::receive`].
-    pub(crate) fn take_input(&mut self, only_found: bool) -> bool {
+    /// even though the heartbeats that satisfy them are waiting in memory.
+    pub(crate) fn take_input(&mut self, scope: Scope) -> bool {
         let room = self.room();
         let Parts { links, env, .. } = self.parts;
         // A ring counts as granted before its first record is read (rule B1).
         links.report_grants(self.core);
-        let mut busy = links.receive(self.core, env.now(), room, only_found);
+        let mut busy = links.receive(self.core, env.now(), room, scope);
 
         // The log comes before the checkpoints, because a checkpoint may be waiting for this fsync
         // (rule K9).
@@ -198,18 +178,6 @@ impl Running<'_> {
         }
         self.sample(&[Stage::Persisted, Stage::Voted, Stage::Committed]);
         busy
-    }
-
-    /// Whether this leader has just committed everything that it proposed, and no peer or request
-    /// is waiting for it. In that case [`Running::send`] would only do housekeeping.
-    #[inline]
-    pub(crate) fn has_only_replies_left(&self) -> bool {
-        self.core.is_leader()
-            && self.parts.inbox.len() == 0
-            && self.core.applied_slot() < self.core.commit_slot()
-            && self.core.commit_slot() == self.core.last_slot()
-            && !self.core.has_due_rows()
-            && !self.core.has_rare_effects()
     }
 
     /// Whether there may be something to propose or to forward, or another replica to send it to.
@@ -382,7 +350,7 @@ impl Parts {
     #[inline]
     pub(crate) fn take_requests(&mut self) {
         if self.env.shared.has_requests() {
-            self.has_late_arrivals = true;
+            self.env.on_arrival();
             self.inbox.take_shared(&self.env.shared, self.env.now());
         }
     }
@@ -406,7 +374,7 @@ impl Parts {
     }
 
     #[inline]
-    fn are_checks_due(&self) -> bool {
+    pub(crate) fn are_checks_due(&self) -> bool {
         self.env.now().since(self.checked_at) >= CHECK_INTERVAL
     }
 

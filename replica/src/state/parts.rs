@@ -33,7 +33,7 @@ pub(crate) const RESOLVED_BYTES_MAX: usize = 1 << 30;
 /// A checkpoint includes them, because it cannot wait for the last part: a peer may need the
 /// checkpoint before there is a quorum to commit anything further. Clones share the parts' bytes.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Parts {
+pub(crate) struct SplitBatch {
     /// The batches of the parts, as they are in the log.
     batches: VecDeque<Payload>,
     /// The total length of the pieces so far, and the length of the whole batch.
@@ -41,7 +41,7 @@ pub(crate) struct Parts {
     total: u32,
 }
 
-impl Parts {
+impl SplitBatch {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.batches.is_empty()
@@ -106,7 +106,7 @@ mod tests {
     /// Returns what replaces the batch that follows these values, taking a checkpoint before each
     /// value.
     fn replacement(values: &[Value]) -> Option<Bytes> {
-        let mut parts = Parts::default();
+        let mut parts = SplitBatch::default();
         for value in values {
             let mut stored = std::mem::take(&mut parts);
             while let Some(batch) = stored.pop() {

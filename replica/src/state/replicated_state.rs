@@ -9,7 +9,7 @@ use crate::client::view::View;
 use crate::state::durable::Durable;
 use crate::state::guard::{guard, guard_io};
 use crate::state::omissions::Omissions;
-use crate::state::parts::Parts;
+use crate::state::parts::SplitBatch;
 use crate::state::replies::{
     Applied, DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, WORK_BUDGET, next_items,
 };
@@ -37,7 +37,7 @@ pub(crate) struct ReplicatedState<M: AnyStateMachine + ?Sized> {
     pub(crate) machine: Box<M>,
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
-    pub(crate) parts: Parts,
+    pub(crate) parts: SplitBatch,
     /// The newest timestamp of an applied batch, in milliseconds since 1970.
     pub(crate) time_ms: u64,
     /// How far the state machine's time is behind the timestamps (rule T6).
@@ -150,7 +150,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             machine,
             sessions: SessionTable::new(),
             omissions: Omissions::default(),
-            parts: Parts::default(),
+            parts: SplitBatch::default(),
             time_ms: 0,
             set_back_ms: 0,
             digest: 0,

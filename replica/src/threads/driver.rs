@@ -280,7 +280,6 @@ impl<R: Replicas> Shared<R> {
             Polling::Adaptive(limit) => Some(Spin::new(nanos(limit))),
             Polling::OnCore(_) => None,
         };
-        let mut has_skipped_end = false;
         let mut held = self.lock();
         let uses_leases = held.as_ref().is_some_and(R::uses_leases);
         let mut clock = Clock::read(self.start);
@@ -301,10 +300,9 @@ impl<R: Replicas> Shared<R> {
             }
 
             let Some(replicas) = held.as_mut() else { return };
-            // A reply, and the proposal that often follows it, take priority over housekeeping. The
-            // next iteration catches up on that while the proposal is in flight.
-            has_skipped_end = !has_skipped_end && replicas.hand_over_replies();
-            if has_skipped_end && let Some(service) = &mut service {
+            if let Some(service) = &mut service
+                && replicas.hand_over_replies()
+            {
                 replicas.exchange(&mut service.client);
                 held = self.run_front_end(held, standby, service);
                 spin.iter_mut().for_each(|spin| spin.on_work(clock.now));

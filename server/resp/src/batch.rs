@@ -1,10 +1,10 @@
 //! A batch of requests from one connection, made up of commands for the backend and local replies.
 //!
 //! The session fills the batch, the connection executes it, and `renderer.rs` writes the replies.
-//! Local replies are ready immediately but the backend's replies come later, so a list of `Slot`s
-//! records the order in which the client expects them. These slots are unrelated to log slots.
+//! Local replies are ready immediately but the backend's replies come later, so a list of
+//! [`ReplySource`]s records the order in which the client expects them.
 //!
-//! Each slot remembers the protocol version and reply mode that were in effect for its request.
+//! Each source remembers the protocol version and reply mode that were in effect for its request.
 //! That is necessary because a later `HELLO` or `CLIENT REPLY` in the same batch changes the
 //! session before any reply is written.
 
@@ -29,10 +29,14 @@ const LOCAL_BYTES_MAX: usize = 64 << 10;
 /// which is a few tens of milliseconds at most.
 const MATCH_STEPS_MAX: u64 = 40_000_000;
 
+/// The memory that we account for each argument during execution, covering its span and a short
+/// reply.
+const ARGUMENT_BYTES: usize = 16;
+
 /// Says where the next part of the batch's replies comes from.
 #[derive(Debug)]
-pub(crate) enum Slot {
-    /// The next N bytes of [`Batch::locals`].
+pub(crate) enum ReplySource {
+    /// The next N bytes of [`RequestBatch::locals`].
     Local(usize),
     /// The backend's reply to the command `name`. `is_lookup` marks a key read, which counts as a
     /// keyspace hit or miss.
@@ -49,7 +53,7 @@ pub(crate) enum Slot {
 
 /// Requests that are executed together.
 #[derive(Debug, Default)]
-pub(crate) struct Batch {
+pub(crate) struct RequestBatch {
     /// Commands for the backend, as consecutive frames.
     pub(crate) commands: BytesMut,
     /// Holds a large `SET` in place of `commands`. The buffer later becomes the log entry, which
@@ -67,7 +71,7 @@ pub(crate) struct Batch {
     pub(crate) match_steps: u64,
     /// Local replies, encoded for the client.
     pub(crate) locals: BytesMut,
-    pub(crate) slots: Vec<Slot>,
+    pub(crate) sources: Vec<ReplySource>,
     /// The number of requests in the batch.
     pub(crate) requests: usize,
     /// The total number of arguments in those requests.
@@ -78,16 +82,25 @@ pub(crate) struct Batch {
     pub(crate) streak: u8,
 }
 
-impl Slot {
-    /// Whether this slot corresponds to one of the batch's backend commands.
+impl ReplySource {
+    /// Whether this corresponds to one of the batch's backend commands.
     pub(crate) fn is_command(&self) -> bool {
         !matches!(self, Self::Local(_))
     }
 }
 
-impl Batch {
+impl RequestBatch {
     pub(crate) fn has_commands(&self) -> bool {
         self.count > 0
+    }
+
+    /// The memory that the requests use while they are executed.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.commands.len()
+            + self.large.as_ref().map_or(0, |large| large.len())
+            + self.locals.len()
+            + self.sources.len() * size_of::<ReplySource>()
+            + self.arguments * ARGUMENT_BYTES
     }
 
     /// Whether the batch should take no more requests, either because it is large or because
@@ -115,8 +128,8 @@ impl Batch {
         std::mem::take(&mut self.streak) >= STREAK_MIN
     }
 
-    pub(crate) fn push_command(&mut self, slot: Slot, command: &Command<'_>) {
-        self.slots.push(slot);
+    pub(crate) fn push_command(&mut self, source: ReplySource, command: &Command<'_>) {
+        self.sources.push(source);
         self.count += 1;
         if command.is_write() {
             self.through_writes = self.count;
@@ -129,10 +142,10 @@ impl Batch {
         self.requests += 1;
         self.errors += u64::from(self.locals.get(start) == Some(&b'-'));
         let length = self.locals.len() - start;
-        if let Some(Slot::Local(before)) = self.slots.last_mut() {
+        if let Some(ReplySource::Local(before)) = self.sources.last_mut() {
             *before += length;
         } else {
-            self.slots.push(Slot::Local(length));
+            self.sources.push(ReplySource::Local(length));
         }
     }
 
@@ -141,7 +154,7 @@ impl Batch {
     pub(crate) fn clear(&mut self) {
         self.commands.clear();
         self.locals.clear();
-        self.slots.clear();
+        self.sources.clear();
         self.count = 0;
         self.requests = 0;
         self.arguments = 0;
@@ -158,6 +171,6 @@ impl Batch {
         if self.locals.capacity() > usual_bytes {
             self.locals = BytesMut::new();
         }
-        self.slots.shrink_to((usual_bytes / size_of::<Slot>()).max(16));
+        self.sources.shrink_to((usual_bytes / size_of::<ReplySource>()).max(16));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A session is owned by its connection's task, so other connections cannot read it. Instead, after
 //! each batch the session copies the state that they may see into a shared `Client` (see
-//! `Session::update_client`).
+//! `RedisSession::update_client`).
 
 use crate::users::User;
 use crate::wire::writer::Protocol;

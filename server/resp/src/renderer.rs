@@ -1,20 +1,19 @@
 //! Converts the backend's replies into RESP for the client.
 //!
-//! The connection calls `Renderer::slot` for each slot in a batch, in order. A slot is a
-//! placeholder for one request's reply (see `batch.rs`). Every command slot consumes one backend
-//! reply, even if `CLIENT REPLY` has muted it, so that later replies still line up with their
-//! requests.
+//! The connection calls `Renderer::render` for each `ReplySource` in a batch, in order. Every
+//! command consumes one backend reply, even if `CLIENT REPLY` has muted it, so that later replies
+//! still line up with their requests.
 //!
 //! Rendering also has side effects. `WATCH` stores its key versions in the session, and `EXEC` runs
 //! the queued front-end commands.
 
 use crate::backend::Backend;
-use crate::batch::Slot;
+use crate::batch::ReplySource;
 use crate::commands::transaction::Queued;
 use crate::commands::{Local, local};
 use crate::next_action::NextAction;
 use crate::pubsub::{Kind, MatchPace};
-use crate::session::Session;
+use crate::session::RedisSession;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
 use quorate_store::OwnedArgs;
@@ -30,39 +29,43 @@ const LOCAL_REPLY_BYTES_MAX: usize = 16 << 20;
 const TOO_MANY_LOCAL_REPLIES: &str = "ERR not executed, because the earlier replies in this transaction are too large. Run the \
      command outside the transaction";
 
-/// Writes the replies of one batch, slot by slot.
+/// Writes the replies of one batch.
 pub(crate) struct Renderer<'a, B> {
     /// The backend's remaining replies, as frames.
     pub(crate) replies: &'a [u8],
     /// The backend call's error, if any. It replaces every reply.
     pub(crate) error: Option<&'a str>,
-    pub(crate) session: &'a mut Session,
+    pub(crate) session: &'a mut RedisSession,
     pub(crate) backend: &'a B,
     pub(crate) out: &'a mut BytesMut,
 }
 
 impl<'a, B: Backend> Renderer<'a, B> {
-    /// Writes the replies of a slot. `locals` holds the remaining local replies of the batch.
-    pub(crate) async fn slot(&mut self, slot: Slot, locals: &mut BytesMut) -> Option<NextAction> {
-        match slot {
-            Slot::Local(length) => {
+    /// Writes the replies from one source. `locals` holds the remaining local replies of the batch.
+    pub(crate) async fn render(
+        &mut self,
+        source: ReplySource,
+        locals: &mut BytesMut,
+    ) -> Option<NextAction> {
+        match source {
+            ReplySource::Local(length) => {
                 self.out.extend_from_slice(&locals[..length]);
                 locals.advance(length);
             }
-            Slot::Store { protocol, muted, name, is_lookup } => {
+            ReplySource::Store { protocol, muted, name, is_lookup } => {
                 self.store(protocol, muted, name, is_lookup)
             }
-            Slot::PubSub { muted: true, .. } => drop(self.next_reply()),
-            Slot::PubSub { protocol, args, .. } => match self.next_reply() {
+            ReplySource::PubSub { muted: true, .. } => drop(self.next_reply()),
+            ReplySource::PubSub { protocol, args, .. } => match self.next_reply() {
                 Ok(_) => drop(Box::pin(self.run_local(Local::PubSub, &args)).await),
                 Err(error) => Writer::new(self.out, protocol).error(error),
             },
             // Boxed, because otherwise every connection would reserve memory for this future.
-            Slot::Exec { protocol, muted, queue } => {
+            ReplySource::Exec { protocol, muted, queue } => {
                 return Box::pin(self.exec(protocol, muted, &queue)).await;
             }
-            Slot::Watch { protocol, muted, keys } => self.watch(protocol, muted, &keys),
-            Slot::Publish { protocol, muted, kind, channel } => {
+            ReplySource::Watch { protocol, muted, keys } => self.watch(protocol, muted, &keys),
+            ReplySource::Publish { protocol, muted, kind, channel } => {
                 self.publish(protocol, muted, (kind, &channel))
             }
         }

@@ -5,7 +5,7 @@
 //! likely accounts for the time (see `connection/tally.rs`).
 
 use crate::clients::address_text;
-use crate::session::Session;
+use crate::session::RedisSession;
 use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use parking_lot::{Mutex, MutexGuard};
@@ -97,7 +97,7 @@ impl SlowLog {
     }
 
     /// Adds an entry if the batch was slow.
-    pub(crate) fn observe(&self, session: &Session, request: &OwnedArgs, duration: Duration) {
+    pub(crate) fn observe(&self, session: &RedisSession, request: &OwnedArgs, duration: Duration) {
         let threshold_us = u64::try_from(self.threshold_us.load(Ordering::Relaxed));
         if !threshold_us.is_ok_and(|threshold_us| duration >= Duration::from_micros(threshold_us)) {
             return;

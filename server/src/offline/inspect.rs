@@ -239,7 +239,11 @@ impl std::fmt::Display for Tally {
     }
 }
 
-fn print_record(out: &mut dyn Write, record: &RecordSummary, batch: &Batch) -> io::Result<()> {
+fn print_record(
+    out: &mut dyn Write,
+    record: &RecordSummary,
+    batch: &RecordCommands,
+) -> io::Result<()> {
     writeln!(
         out,
         "{:>8} {:>10} {:>6} {:>12} {:>8} {:>12} {:>9}  {:<24}  {}",
@@ -264,13 +268,13 @@ fn print_record(out: &mut dyn Write, record: &RecordSummary, batch: &Batch) -> i
 
 /// The client commands of a record.
 #[derive(Default)]
-struct Batch<'a> {
+struct RecordCommands<'a> {
     /// Replicated time, in milliseconds since 1970; 0 if the record has none.
     time_ms: u64,
     commands: Vec<&'a [u8]>,
 }
 
-impl Batch<'_> {
+impl RecordCommands<'_> {
     fn time(&self) -> String {
         if self.time_ms == 0 { "-".into() } else { format_time(self.time_ms) }
     }
@@ -291,8 +295,8 @@ impl Decoder {
         Self { set_back_ms: start.set_back_ms, parts: Vec::new(), parts_total: None }
     }
 
-    fn decode<'a>(&'a mut self, kind: Option<ValueKind>, value: &'a [u8]) -> Batch<'a> {
-        let mut batch = Batch::default();
+    fn decode<'a>(&'a mut self, kind: Option<ValueKind>, value: &'a [u8]) -> RecordCommands<'a> {
+        let mut batch = RecordCommands::default();
         let Some(kind) = kind else { return batch };
         let is_resolved = self.parts_total.take() == Some(self.parts.len());
         if kind != ValueKind::Commands {

@@ -6,7 +6,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::wire::parser::{Parser, ParserLimits};
 use quorate_resp::{
-    AdminError, Backend, Commands, Connection, Freshness, Session, Settings, Statistics,
+    AdminError, Backend, Commands, Connection, Freshness, RedisSession, Settings, Statistics,
     SubmitError,
 };
 use quorate_store::{Limits, Store, frame};
@@ -189,7 +189,7 @@ async fn run_connection(bytes: &[u8], piece_bytes: usize) -> Vec<u8> {
     let broker = publisher.broker();
     let backend = Single { store, publisher: Arc::new(publisher), broker };
     let (client, server) = tokio::io::duplex(PIPE_BYTES);
-    let session = Session::new(1, None, Arc::new(Statistics::default()), Arc::new(settings));
+    let session = RedisSession::new(1, None, Arc::new(Statistics::default()), Arc::new(settings));
     let (_stop, stopped) = watch::channel(false);
     let connection = Connection::new(server, backend, session, stopped);
 

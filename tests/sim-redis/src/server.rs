@@ -6,7 +6,7 @@ use quorate_machine::{Keyspace, KvMachine};
 use quorate_resp::pubsub::{self, Broker, Dispatcher};
 use quorate_resp::scripts::Runner;
 use quorate_resp::users::Users;
-use quorate_resp::{Connection, Session, Settings, Statistics};
+use quorate_resp::{Connection, RedisSession, Settings, Statistics};
 use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::health::{Checked, Health};
 use quorate_sim::{AnyStateMachine, Cluster};
@@ -91,7 +91,8 @@ impl Server {
         let (client, socket) = tokio::io::duplex(buffer_bytes);
         self.accepted += 1;
         let statistics = Arc::clone(&self.statistics);
-        let session = Session::new(self.accepted, None, statistics, Arc::clone(&self.settings));
+        let session =
+            RedisSession::new(self.accepted, None, statistics, Arc::clone(&self.settings));
         let backend = self.backend.clone();
         let connection = Connection::new(socket, backend, session, self.shutdown.subscribe());
         self.tasks.spawn(async { drop(connection.serve().await) });

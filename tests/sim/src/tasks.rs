@@ -21,8 +21,6 @@ pub(crate) struct Tasks {
     has_run: bool,
     /// [`Turn::next`] of the last turn.
     next: Nanos,
-    /// Whether the last turn has gone to the front end without its housekeeping.
-    has_skipped_end: bool,
 }
 
 /// What happened to the slow task in a turn.
@@ -38,7 +36,7 @@ pub(crate) enum SlowTask {
 
 impl Tasks {
     pub(crate) fn new(random: Random) -> Self {
-        Self { random, running: None, has_run: false, next: Nanos(0), has_skipped_end: false }
+        Self { random, running: None, has_run: false, next: Nanos(0) }
     }
 
     /// When the running task ends, in the time of the world.
@@ -115,8 +113,7 @@ impl Tasks {
             node.complete(task);
             busy = true;
         }
-        self.has_skipped_end = !self.has_skipped_end && node.hand_over_replies();
-        if self.has_skipped_end {
+        if node.hand_over_replies() {
             return (Turn { busy: true, next: clock.now }, SlowTask::None);
         }
         (node.end_turn(busy), SlowTask::None)

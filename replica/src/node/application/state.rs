@@ -6,7 +6,7 @@ use crate::node::environment::Environment;
 use crate::node::integrity::divergence::{Agreement, Divergence};
 use crate::node::log::ReplicaLog;
 use crate::node::requests::reads::ReadTask;
-use crate::node::requests::sessions::Outcome;
+use crate::node::requests::sessions::GroupOutcome;
 use crate::options::{UnstableOptions, nanos};
 use crate::state::capabilities::Capabilities;
 use crate::state::guard::Fault;
@@ -485,7 +485,7 @@ impl Application {
 
     /// The output of a [`Work::Apply`], and the sessions that it refers to.
     #[inline]
-    pub(super) fn take_outcomes(&mut self) -> (impl Iterator<Item = Outcome>, &SessionTable) {
+    pub(super) fn take_outcomes(&mut self) -> (impl Iterator<Item = GroupOutcome>, &SessionTable) {
         let Machine { outcomes, state, .. } = self.machine();
         (outcomes.drain(..), &state.sessions)
     }

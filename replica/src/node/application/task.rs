@@ -5,7 +5,7 @@ use crate::checkpoint::view::CheckpointView;
 use crate::client::outcome::Reason;
 use crate::clock;
 use crate::node::requests::reads::ReadTask;
-use crate::node::requests::sessions::Outcome;
+use crate::node::requests::sessions::GroupOutcome;
 use crate::state::callback::Callback;
 use crate::state::durable::Snapshot;
 use crate::state::guard::{Fault, discard, guard, guard_io};
@@ -22,7 +22,7 @@ pub(super) struct Machine {
     /// The value to apply. We cannot borrow it from the window, because the event loop may keep
     /// running during the task.
     pub(super) value: Value,
-    pub(super) outcomes: Vec<Outcome>,
+    pub(super) outcomes: Vec<GroupOutcome>,
     pub(super) reads: ReadTask,
     /// See [`crate::client::request::Shared::clock_start`].
     pub(super) clock_start: Option<Instant>,

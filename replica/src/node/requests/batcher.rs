@@ -60,7 +60,7 @@ pub(crate) struct Allowance<'a> {
 }
 
 /// A batch that was built.
-pub(crate) struct Batch {
+pub(crate) struct BuiltBatch {
     /// `None` if the batch is held back.
     pub(crate) value: Option<Value>,
     pub(crate) commands: u64,
@@ -126,7 +126,7 @@ impl Batcher {
 
     /// Builds a batch. Its commands count as sent from now on.
     #[inline]
-    pub(crate) fn next(&mut self, sessions: &mut Sessions, allowed: &Allowance<'_>) -> Batch {
+    pub(crate) fn next(&mut self, sessions: &mut Sessions, allowed: &Allowance<'_>) -> BuiltBatch {
         // Rule T1.
         self.stamp_ms = self.stamp_ms.max(allowed.at.stamp_ms);
         let at = Moment { stamp_ms: self.stamp_ms, ..allowed.at };
@@ -157,9 +157,9 @@ impl Batcher {
         self.was_held = self.is_unresolved.is_some_and(|it| has_unresolved(&value, it));
         if self.was_held {
             self.held = Some(Held::Waiting(value));
-            return Batch { value: None, commands };
+            return BuiltBatch { value: None, commands };
         }
-        Batch { value: Some(value), commands }
+        BuiltBatch { value: Some(value), commands }
     }
 
     /// The order of the sources for the next batch. Often only the first source fits, so we rotate

@@ -4,7 +4,7 @@
 //! ways to build a request, and both the Redis front end and the port for remote clients use a
 //! `Handle`. A request that fails here has had no effect, so it always fails as `Rejected`.
 
-use crate::client::batches::Batch;
+use crate::client::batches::CallerBatch;
 use crate::client::completion::Completer;
 use crate::client::local_client::{Callers, LocalClient};
 use crate::client::operations::{Init, Operation};
@@ -28,7 +28,7 @@ pub(crate) struct Inbox {
     /// The number of writes at the back of the queue whose arrival time is not set yet.
     undated: usize,
     /// An empty queue, which we swap for the callers' batches so that neither side allocates.
-    spare: VecDeque<Batch<BatchKey, Completer>>,
+    spare: VecDeque<CallerBatch<BatchKey, Completer>>,
 }
 
 /// The parts of the replica's state that affect admission.

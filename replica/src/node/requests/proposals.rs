@@ -92,7 +92,7 @@ impl Running<'_> {
     /// Handles commands that a follower has forwarded. If we drop any, the follower's probe will
     /// detect that.
     pub(crate) fn on_forward(&mut self, from: NodeId, groups: Bytes) {
-        let Parts { links, batcher, has_late_arrivals, .. } = self.parts;
+        let Parts { links, batcher, env, .. } = self.parts;
         if !groups_are_whole(&groups) {
             links.transport.reset(from, "the peer forwarded an incomplete command group");
         } else if !self.core.is_leader() {
@@ -102,7 +102,7 @@ impl Running<'_> {
                 _ => self.log_dropped_forward(from, "there is no leader to relay them to"),
             }
         } else if batcher.take_forwarded(groups) {
-            *has_late_arrivals = true;
+            env.on_arrival();
             self.core.on_forwarded(from);
         } else {
             self.log_dropped_forward(from, "too many are waiting to be proposed");
@@ -156,8 +156,7 @@ impl Running<'_> {
             } else {
                 env.options.unstable.batch_bytes_max.max(1)
             };
-            // The iteration may have begun long before these commands arrived.
-            let now = if self.parts.has_late_arrivals { env.precise_now() } else { env.now() };
+            let now = env.after_arrivals();
             let at = Moment { now: env.now(), stamp_ms: time.at(now) };
             let allowed = Allowance {
                 at,
@@ -222,13 +221,13 @@ impl Running<'_> {
         (self.parts.has_commands() && self.parts.throttle.is_open() || self.tick_is_due())
             && self.core.can_propose()
             && self.parts.batcher.can_build(self.core.has_applied_all())
-            && self.has_quorum_the_backup()
+            && self.is_backup_on_quorum()
             && !self.parts.env.buggify(Point::SmallWindow)
     }
 
     /// Whether a quorum has the backup that a restored cluster started from (rule N8). Until then,
     /// losing one disk could lose that state, and every acknowledged command with it.
-    fn has_quorum_the_backup(&self) -> bool {
+    fn is_backup_on_quorum(&self) -> bool {
         let Some(origin) = self.record.origin else {
             return true;
         };

@@ -6,7 +6,6 @@ pub(super) mod error;
 use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
 use crate::client::outcome::Reason;
 use crate::client::request::Shared;
-use crate::clock::Clock;
 use crate::links::{LinkOptions, Links};
 use crate::node::application::Application;
 use crate::node::checkpoints::Checkpoints;
@@ -94,14 +93,13 @@ impl Parts {
             busy_timer: BusyTimer::default(),
             batcher: Batcher::new(capabilities.unresolved, buffer()),
             application: Application::new(machine, capabilities, &options.internal.buggify),
-            env: Environment { options, shared, clock: Clock::default(), clock_offset: None },
+            env: Environment::new(options, shared),
             links,
             time: ReplicatedTime::default(),
             checkpoints,
             scrub: Scrub::default(),
             divergence: Divergence::default(),
             inbox: Inbox::default(),
-            has_late_arrivals: false,
             throttle: Throttle::default(),
             clients: Clients::new(sessions),
             metrics,

@@ -6,7 +6,7 @@
 
 use crate::clients::{Client, address_text};
 use crate::next_action::NextAction;
-use crate::session::{ReplyMode, Session};
+use crate::session::{RedisSession, ReplyMode};
 use crate::users::permissions::Call;
 use crate::wire::errors::{ErrorText, SYNTAX_ERROR};
 use crate::wire::keyword::is;
@@ -27,7 +27,7 @@ pub(super) fn is_valid_name(name: &[u8]) -> bool {
 }
 
 pub(super) fn run(
-    session: &mut Session,
+    session: &mut RedisSession,
     args: Args<'_>,
     writer: &mut Writer<'_>,
 ) -> Option<NextAction> {
@@ -98,7 +98,7 @@ fn retain(clients: &mut Vec<Arc<Client>>, name: &[u8], value: &[u8]) -> Result<(
 
 /// `CLIENT LIST [TYPE type | ID id …]`. A user who is not allowed to close connections sees only
 /// their own.
-fn list(session: &mut Session, options: Args<'_>) -> Result<String, ErrorText> {
+fn list(session: &mut RedisSession, options: Args<'_>) -> Result<String, ErrorText> {
     let mut clients = session.statistics.clients.all();
     let kill = Call { command: "client", argument: b"kill", categories: super::KILL_CATEGORIES };
     if let Some(user) = session.user()
@@ -123,7 +123,7 @@ fn list(session: &mut Session, options: Args<'_>) -> Result<String, ErrorText> {
 
 /// `CLIENT KILL address`, or `CLIENT KILL filter value …`.
 fn kill(
-    session: &mut Session,
+    session: &mut RedisSession,
     filters: Args<'_>,
     writer: &mut Writer<'_>,
 ) -> Result<Option<NextAction>, ErrorText> {
@@ -155,7 +155,7 @@ fn kill(
     Ok(own.map(|_| NextAction::CLOSE))
 }
 
-fn set_info(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) {
+fn set_info(session: &mut RedisSession, args: Args<'_>, writer: &mut Writer<'_>) {
     let index = match args.at(2) {
         word if is(word, "lib-name") => 0,
         word if is(word, "lib-ver") => 1,
@@ -173,7 +173,7 @@ fn set_info(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) {
     writer.ok();
 }
 
-fn set_reply_mode(session: &mut Session, word: &[u8], writer: &mut Writer<'_>) {
+fn set_reply_mode(session: &mut RedisSession, word: &[u8], writer: &mut Writer<'_>) {
     if is(word, "on") {
         session.reply_mode = ReplyMode::On;
         session.muted = false;

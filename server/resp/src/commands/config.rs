@@ -14,7 +14,7 @@
 use crate::backend::Backend;
 use crate::next_action::{Deferred, NextAction};
 use crate::pubsub::Notifications;
-use crate::session::Session;
+use crate::session::RedisSession;
 use crate::slow_log::LEN_MAX;
 use crate::wire::errors::{ErrorText, SYNTAX_ERROR};
 use crate::wire::keyword::is;
@@ -40,7 +40,7 @@ pub(crate) fn sets_max_bulk_bytes(args: Args<'_>) -> bool {
 }
 
 pub(super) fn run(
-    session: &mut Session,
+    session: &mut RedisSession,
     args: Args<'_>,
     backend: &impl Backend,
     writer: &mut Writer<'_>,
@@ -67,7 +67,7 @@ pub(super) fn run(
 }
 
 /// Applies either all of the given settings or none of them.
-fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(), ErrorText> {
+fn set(session: &RedisSession, pairs: Args<'_>, backend: &impl Backend) -> Result<(), ErrorText> {
     let slow_log = &session.statistics.slow_log;
     let mut notifications = backend.broker().notifications();
     let (mut threshold_us, mut len_max) = slow_log.limits();
@@ -116,7 +116,12 @@ fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(),
     Ok(())
 }
 
-fn get(session: &Session, patterns: Args<'_>, backend: &impl Backend, writer: &mut Writer<'_>) {
+fn get(
+    session: &RedisSession,
+    patterns: Args<'_>,
+    backend: &impl Backend,
+    writer: &mut Writer<'_>,
+) {
     let settings = &session.settings;
     let idle_seconds = settings.idle_timeout.map_or(0, |timeout| timeout.as_secs().max(1));
     let (threshold_us, len_max) = session.statistics.slow_log.limits();

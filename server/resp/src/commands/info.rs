@@ -5,7 +5,7 @@ use crate::backend::Backend;
 use crate::commands::table;
 use crate::process_usage::ProcessUsage;
 use crate::pubsub::Kind;
-use crate::session::Session;
+use crate::session::RedisSession;
 use crate::statistics::Statistics;
 use crate::wire::keyword::is;
 use quorate_store::Args;
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
 /// Returns the requested sections, with the front end's sections first and then the backend's.
-pub(crate) fn text<B: Backend>(session: &Session, wanted: Args<'_>, backend: &B) -> String {
+pub(crate) fn text<B: Backend>(session: &RedisSession, wanted: Args<'_>, backend: &B) -> String {
     let mut text = front_end(session, backend);
     text.push_str(&process(backend.memory()));
     text.push_str(&backend.info());
@@ -45,7 +45,7 @@ pub(crate) fn text<B: Backend>(session: &Session, wanted: Args<'_>, backend: &B)
 }
 
 /// The sections `Server`, `Clients`, `Stats` and `Cluster`.
-fn front_end(session: &Session, backend: &impl Backend) -> String {
+fn front_end(session: &RedisSession, backend: &impl Backend) -> String {
     let statistics = &session.statistics;
     let broker = backend.broker();
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);

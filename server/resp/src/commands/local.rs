@@ -14,7 +14,7 @@ use crate::commands::quorate_command;
 use crate::commands::subscriptions;
 use crate::commands::{Local, Spec, lookup, sentinel, subcommands, table};
 use crate::next_action::NextAction;
-use crate::session::Session;
+use crate::session::RedisSession;
 use crate::users::{DEFAULT_USER, User};
 use crate::wire::errors::{ErrorText, NOT_AN_INTEGER, SYNTAX_ERROR, wrong_arity};
 use crate::wire::keyword::is;
@@ -26,7 +26,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// Executes a command and appends its reply. `CLIENT REPLY OFF` and `CLIENT REPLY SKIP` produce no
 /// reply.
 pub(crate) fn run<B: Backend>(
-    session: &mut Session,
+    session: &mut RedisSession,
     local: Local,
     args: Args<'_>,
     backend: &B,
@@ -123,7 +123,7 @@ fn time(writer: &mut Writer<'_>) {
 }
 
 /// `AUTH [user] password`.
-fn auth(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) -> Option<NextAction> {
+fn auth(session: &mut RedisSession, args: Args<'_>, writer: &mut Writer<'_>) -> Option<NextAction> {
     let attempt = match args.len() {
         2 if session.settings.users.of_new_connection().is_some() => {
             writer.error(
@@ -148,7 +148,7 @@ fn auth(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) -> Optio
 
 /// `HELLO [protover [AUTH user password] [SETNAME name]]`.
 fn hello(
-    session: &mut Session,
+    session: &mut RedisSession,
     args: Args<'_>,
     accepts_writes: bool,
     out: &mut BytesMut,
@@ -164,7 +164,7 @@ fn hello(
 /// Applies the options of `HELLO`. A login attempt may set `next_action` even if another option
 /// then fails.
 fn negotiate(
-    session: &mut Session,
+    session: &mut RedisSession,
     args: Args<'_>,
     next_action: &mut Option<NextAction>,
 ) -> Result<(), ErrorText> {
@@ -216,7 +216,7 @@ fn negotiate(
     Ok(())
 }
 
-fn describe_server(session: &Session, accepts_writes: bool, out: &mut BytesMut) {
+fn describe_server(session: &RedisSession, accepts_writes: bool, out: &mut BytesMut) {
     let protocol = session.protocol;
     let mut writer = Writer::new(out, protocol);
     writer.map(7);

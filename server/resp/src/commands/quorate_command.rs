@@ -7,7 +7,7 @@
 use crate::AdminError;
 use crate::backend::{Backend, Freshness, Grace};
 use crate::next_action::{Deferred, NextAction};
-use crate::session::Session;
+use crate::session::RedisSession;
 use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use bytes::BytesMut;
@@ -17,7 +17,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Executes a subcommand. The command table has already checked its name and argument count.
 pub(crate) fn run<B: Backend>(
-    session: &mut Session,
+    session: &mut RedisSession,
     args: Args<'_>,
     backend: &B,
     writer: &mut Writer<'_>,
@@ -68,7 +68,7 @@ pub(crate) fn run<B: Backend>(
 /// Completes a [`Deferred`] command.
 pub(crate) async fn complete<B: Backend>(
     deferred: Deferred,
-    session: &Session,
+    session: &RedisSession,
     backend: &B,
     out: &mut BytesMut,
 ) {
@@ -109,7 +109,7 @@ fn answer(result: Result<(), AdminError>, writer: &mut Writer<'_>) {
 }
 
 /// `QUORATE READ LINEARIZABLE|STALE|slot`.
-fn read(session: &mut Session, word: &[u8], writer: &mut Writer<'_>) {
+fn read(session: &mut RedisSession, word: &[u8], writer: &mut Writer<'_>) {
     let slot = || parse_integer(word).and_then(|slot| u64::try_from(slot).ok());
     session.freshness = if is(word, "linearizable") {
         Freshness::Linearizable

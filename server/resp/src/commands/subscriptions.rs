@@ -4,9 +4,9 @@
 //! are ready. The connection's other requests wait for them, so that replies stay in order.
 
 use crate::backend::{Backend, Freshness, SubmitError};
-use crate::batch::{Batch, Slot};
+use crate::batch::{ReplySource, RequestBatch};
 use crate::pubsub::{Broker, Delivery, Kind, Message, Request, Subscriber};
-use crate::session::{Flow, Session, receives_only_messages};
+use crate::session::{Flow, RedisSession, receives_only_messages};
 use crate::users::User;
 use crate::users::permissions::Call;
 use crate::wire::keyword::is;
@@ -34,7 +34,7 @@ fn prefix(kind: Kind) -> &'static str {
 }
 
 /// `PING [text]`. In RESP2, a subscriber gets the reply in the form of a message.
-pub(crate) fn ping(session: &Session, args: Args<'_>, writer: &mut Writer<'_>) {
+pub(crate) fn ping(session: &RedisSession, args: Args<'_>, writer: &mut Writer<'_>) {
     let text = args.get(1);
     if receives_only_messages(session) {
         writer.array(2);
@@ -47,16 +47,16 @@ pub(crate) fn ping(session: &Session, args: Args<'_>, writer: &mut Writer<'_>) {
     }
 }
 
-impl Session {
+impl RedisSession {
     /// `SUBSCRIBE`, `UNSUBSCRIBE` and their forms for patterns and shard channels.
     pub(crate) fn change_subscriptions(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         broker: &Arc<Broker>,
         request: impl FnOnce(&mut Subscriber),
     ) -> Flow {
         // Earlier requests in the batch may publish, and their replies must come first.
-        if !batch.slots.is_empty() || self.subscriber.as_ref().is_some_and(|it| !it.has_space()) {
+        if !batch.sources.is_empty() || self.subscriber.as_ref().is_some_and(|it| !it.has_space()) {
             return Flow::Defer;
         }
         // As in Redis, `CLIENT REPLY` does not affect the confirmations.
@@ -82,11 +82,12 @@ impl Session {
 
     /// Handles `PUBSUB` by issuing a read. Once the read completes, this replica has the other
     /// replicas' subscriber counts.
-    pub(crate) fn request_counts(&mut self, args: Args<'_>, batch: &mut Batch) -> Flow {
+    pub(crate) fn request_counts(&mut self, args: Args<'_>, batch: &mut RequestBatch) -> Flow {
         Command::NOTHING.encode_framed(0, &mut batch.commands);
         let muted = self.take_muted();
-        let slot = Slot::PubSub { protocol: self.protocol, muted, args: OwnedArgs::new(args) };
-        batch.push_command(slot, &Command::NOTHING);
+        let source =
+            ReplySource::PubSub { protocol: self.protocol, muted, args: OwnedArgs::new(args) };
+        batch.push_command(source, &Command::NOTHING);
         Flow::Execute
     }
 
@@ -98,7 +99,7 @@ impl Session {
         }
     }
 
-    /// Resolves when there are messages for [`Session::put_messages`].
+    /// Resolves when there are messages for [`RedisSession::put_messages`].
     pub(crate) async fn has_messages(&self) {
         match &self.subscriber {
             Some(subscriber) => subscriber.has_messages().await,
@@ -258,7 +259,7 @@ fn confirm(reply: &str, name: Option<&[u8]>, count: usize, writer: &mut Writer<'
 
 /// Handles `PUBSUB`, which reports the subscriptions on all replicas.
 pub(crate) fn run<B: Backend>(
-    session: &mut Session,
+    session: &mut RedisSession,
     args: Args<'_>,
     backend: &B,
     writer: &mut Writer<'_>,

@@ -5,7 +5,7 @@
 //! If the replica gives up on an outage, it wakes all waiters and rejects their next attempt.
 
 use super::Connection;
-use super::calls::{Call, Outcome, WATCH_INTERVAL};
+use super::calls::{CallKind, CallResult, WATCH_INTERVAL};
 use crate::backend::{Backend, SubmitError};
 use crate::next_action::Blocking;
 use crate::pubsub::{Competitors, Waiter};
@@ -32,7 +32,7 @@ const KEY_BYTES: usize = 512;
 const TOO_MANY_KEYS: &[u8] =
     b"ERR blocking on this many keys needs too much memory. Pass fewer keys";
 
-impl Outcome {
+impl CallResult {
     /// The tokens of the first reply.
     fn tokens(&self) -> impl Iterator<Item = Token<'_>> {
         let mut reply = take_bytes(&mut &self.replies[..]).unwrap_or_default();
@@ -56,7 +56,7 @@ where
     B: Backend,
 {
     /// Executes a blocking command, which is always the only request in its batch.
-    pub(super) async fn block(&mut self, blocking: Blocking) -> io::Result<Outcome> {
+    pub(super) async fn block(&mut self, blocking: Blocking) -> io::Result<CallResult> {
         let Blocking { spec, operation, args, timeout_ms } = blocking;
         self.write_output().await?;
         self.session.update_client(std::time::Instant::now());
@@ -75,7 +75,7 @@ where
         // Reserve the memory before registering anything.
         let bytes = COPIES * args.total_bytes() + KEY_BYTES * keys.len();
         if bytes > self.account.blocking_bytes_max() {
-            return Ok(Outcome::of(Token::HardLimit(TOO_MANY_KEYS)));
+            return Ok(CallResult::of(Token::HardLimit(TOO_MANY_KEYS)));
         }
         self.account.wait_for(self.held_bytes() + bytes).await?;
         self.account.set(self.held_bytes() + bytes);
@@ -95,7 +95,7 @@ where
         if is_stream && !operation.is_write() && words[first_id..].contains(&&b"$"[..]) {
             let streams: OwnedArgs = keys.iter().collect();
             let query = self.encode(&Command::LastIds { keys: Items::Args(streams.args()) });
-            last_ids = self.call(Call::Reads, 1, &query).await?;
+            last_ids = self.call(CallKind::Reads, 1, &query).await?;
             if !matches!(last_ids.tokens().next(), Some(Token::Array(_))) {
                 return Ok(last_ids);
             }
@@ -110,13 +110,13 @@ where
         let command =
             self.encode(&Command::Call { operation, seed: 0, args: Items::Args(words.args()) });
         drop(words);
-        let call = if operation.is_write() { Call::Pop } else { Call::Reads };
+        let call = if operation.is_write() { CallKind::Pop } else { CallKind::Reads };
         // The store answers a pop as a read if there is nothing to pop, which keeps idle workers
         // from filling the log. A busy worker saves that round trip.
         let mut is_empty = false;
-        if call == Call::Pop && !self.is_queue_busy {
+        if call == CallKind::Pop && !self.is_queue_busy {
             let started = Instant::now();
-            let outcome = self.call(Call::Reads, 1, &command).await?;
+            let outcome = self.call(CallKind::Reads, 1, &command).await?;
             if outcome.error.is_some() {
                 return Ok(outcome);
             }
@@ -148,7 +148,7 @@ where
             }
             // The user may have lost its permission during the wait.
             if let Err(text) = self.session.authorize(spec, args.args()) {
-                return Ok(Outcome::of(Token::Error(text.as_bytes())));
+                return Ok(CallResult::of(Token::Error(text.as_bytes())));
             }
         }
     }
@@ -170,7 +170,7 @@ where
         due: impl Future<Output = ()>,
         deadline: Instant,
         bytes: usize,
-    ) -> io::Result<Option<Outcome>> {
+    ) -> io::Result<Option<CallResult>> {
         // We must notice a disconnected client before the next attempt pops an element for it.
         // Yielding lets the runtime poll its sockets before this task continues. That way EOF takes
         // priority over the wake-up, even if both happened while this process was paused.
@@ -205,6 +205,6 @@ where
             // In RESP3, a blocked client can also be a subscriber.
             self.send_replies().await?;
         }
-        Ok(Some(Outcome::of(Token::NilArray)))
+        Ok(Some(CallResult::of(Token::NilArray)))
     }
 }

@@ -6,7 +6,8 @@
 
 use super::Connection;
 use super::duplex::Duplex;
-use crate::backend::{Backend, SubmitError};
+use crate::backend::{Backend, SubmitError, skip_frames};
+use crate::batch::RequestBatch;
 use crate::memory::Account;
 use bytes::Bytes;
 use quorate::front_end::Commands;
@@ -31,13 +32,20 @@ pub(super) const FIRST_BATCH_BYTES: usize = 128 << 10;
 const GROWTH_MAX: f64 = 8.0;
 
 /// The replies to a batch, or the error that replaces them.
-pub(super) struct Outcome {
+pub(super) struct CallResult {
     pub(super) replies: Bytes,
     /// The error and its text, which every command in the batch gets as its reply.
     pub(super) error: Option<(SubmitError, String)>,
 }
 
-impl From<Result<Bytes, SubmitError>> for Outcome {
+impl CallResult {
+    /// Whether the call succeeded, and all of its replies have been taken.
+    pub(super) fn is_used_up(&self) -> bool {
+        self.replies.is_empty() && self.error.is_none()
+    }
+}
+
+impl From<Result<Bytes, SubmitError>> for CallResult {
     fn from(result: Result<Bytes, SubmitError>) -> Self {
         let error = result.as_ref().err().map(|error| (error.clone(), error.to_string()));
         Self { replies: result.unwrap_or_default(), error }
@@ -61,12 +69,62 @@ fn first_postponed(replies: &[u8]) -> Option<usize> {
 
 /// The kind of commands in a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Call {
+pub(super) enum CallKind {
     Reads,
     /// At least one of the commands is a write.
     Writes,
     /// One attempt of a blocking pop.
     Pop,
+}
+
+/// Divides the commands of a batch among backend calls, each of which answers at least one.
+pub(super) struct Calls {
+    /// The commands from the first one of the latest call on.
+    frames: Bytes,
+    /// How many commands `frames` holds, and how many up to and including the last write.
+    count: usize,
+    through_writes: usize,
+    /// How many commands the latest call has answered.
+    answered: usize,
+}
+
+impl Calls {
+    /// Takes the commands out of `batch`. The first call submits all of them.
+    pub(super) fn new(batch: &mut RequestBatch) -> Self {
+        let frames = batch.commands.split().freeze();
+        Self { frames, count: batch.count, through_writes: batch.through_writes, answered: 0 }
+    }
+
+    pub(super) fn frames(&self) -> &Bytes {
+        &self.frames
+    }
+
+    /// Once all writes have been answered, the remaining commands don't need the log.
+    pub(super) fn kind(&self) -> CallKind {
+        if self.through_writes > 0 { CallKind::Writes } else { CallKind::Reads }
+    }
+
+    pub(super) fn on_answered(&mut self) {
+        self.answered += 1;
+    }
+
+    pub(super) fn has_progressed(&self) -> bool {
+        self.answered > 0
+    }
+
+    /// Drops the answered commands. Returns how many to submit next, and their frames.
+    pub(super) fn next_call(&mut self) -> (usize, Bytes) {
+        let answered = std::mem::take(&mut self.answered);
+        self.frames = skip_frames(&self.frames, answered);
+        self.count -= answered;
+        self.through_writes = self.through_writes.saturating_sub(answered);
+
+        // Commands that don't get executed go through the log for nothing, so we submit at most
+        // twice as many as the previous call executed.
+        let count = self.count.min(2 * answered);
+        let length = self.frames.len() - skip_frames(&self.frames, count).len();
+        (count, self.frames.slice(..length))
+    }
 }
 
 /// Reads ahead once. Never resolves if the input already fills a batch of `batch_bytes`, or if
@@ -107,10 +165,10 @@ where
     /// the first few commands, but always for at least one.
     pub(super) async fn call(
         &mut self,
-        call: Call,
+        call: CallKind,
         count: usize,
         commands: &Bytes,
-    ) -> io::Result<Outcome> {
+    ) -> io::Result<CallResult> {
         if count == 0 {
             return Ok(Ok(Bytes::new()).into());
         }
@@ -128,7 +186,7 @@ where
         }
 
         loop {
-            let mut outcome = if call == Call::Reads {
+            let mut outcome = if call == CallKind::Reads {
                 self.read(count, commands).await?
             } else {
                 self.write(call, count, commands.clone().into()).await?
@@ -180,7 +238,12 @@ where
     }
 
     /// Proposes commands and records whether they may have taken effect.
-    async fn write(&mut self, call: Call, count: usize, commands: Commands) -> io::Result<Outcome> {
+    async fn write(
+        &mut self,
+        call: CallKind,
+        count: usize,
+        commands: Commands,
+    ) -> io::Result<CallResult> {
         let bytes = commands.len();
         let started = (bytes >= FIRST_BATCH_BYTES / 4).then(Instant::now);
         let outcome = self.propose(call, count, commands).await?;
@@ -191,7 +254,7 @@ where
         }
 
         let was_executed = matches!(outcome.error, None | Some((SubmitError::Unknown(_), _)));
-        if was_executed && !(call == Call::Pop && outcome.is_nil()) {
+        if was_executed && !(call == CallKind::Pop && outcome.is_nil()) {
             self.account.on_write();
         }
         Ok(outcome)
@@ -208,10 +271,10 @@ where
     /// commands.
     async fn propose(
         &mut self,
-        call: Call,
+        call: CallKind,
         count: usize,
         commands: Commands,
-    ) -> io::Result<Outcome> {
+    ) -> io::Result<CallResult> {
         let mut written = pin!(self.backend.write(count, commands));
         // We reuse one timer for many writes, because starting a new one would take a lock for
         // every batch.
@@ -220,7 +283,7 @@ where
             timer.as_mut().reset(Instant::now() + WATCH_INTERVAL);
         }
         // Without a leader, the pop has not been sent yet and can still be cancelled.
-        let is_held_pop = || call == Call::Pop && !self.backend.has_leader();
+        let is_held_pop = || call == CallKind::Pop && !self.backend.has_leader();
         if !is_held_pop() && !self.io.has_more_input {
             tokio::select! {
                 biased;
@@ -253,7 +316,7 @@ where
         // receive the job that its command pops. We still have to execute any requests queued after
         // this call, unless the call is a blocking pop. In that case Redis also drops them along
         // with the client.
-        let is_last = call == Call::Pop || self.io.input.is_empty();
+        let is_last = call == CallKind::Pop || self.io.input.is_empty();
         if is_last && heard_at.elapsed() >= ABANDON_TIME {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -267,7 +330,8 @@ where
             if let Ok(result) = timeout(grace, &mut written).await {
                 return Ok(result.into());
             }
-            if call == Call::Pop || !self.backend.has_leader() || began_at.elapsed() >= patience {
+            if call == CallKind::Pop || !self.backend.has_leader() || began_at.elapsed() >= patience
+            {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
@@ -276,7 +340,7 @@ where
     /// Executes reads. If there is no memory for the replies, the reads are retried once memory is
     /// available. They are also retried, at most once, if they may have overtaken a subscription
     /// (see `pubsub/position.rs`).
-    async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<Outcome> {
+    async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<CallResult> {
         let freshness = self.session.freshness;
         let mut starts = Some(self.backend.broker().starts());
         loop {

@@ -8,7 +8,7 @@ use crate::backend::Backend;
 use crate::connection::Connection;
 use crate::connection::handshake::{self, Accepted};
 use crate::connection::stream::Stream;
-use crate::session::Session;
+use crate::session::RedisSession;
 use crate::settings::Settings;
 use crate::statistics::Statistics;
 use quorate::sockets::{self, Arrival, Listener};
@@ -143,7 +143,8 @@ pub async fn serve<B: Backend>(
 
         statistics.accepted.fetch_add(1, Ordering::Relaxed);
         id += 1;
-        let session = Session::new(id, Some(peer), Arc::clone(&statistics), Arc::clone(&settings));
+        let session =
+            RedisSession::new(id, Some(peer), Arc::clone(&statistics), Arc::clone(&settings));
         let client = Arc::clone(&session.client);
         let served = serve_client(stream, backend.clone(), session, stopped.clone());
         client.task.get_or_init(|| connections.spawn(served));
@@ -161,7 +162,7 @@ pub async fn serve<B: Backend>(
 async fn serve_client<B: Backend>(
     stream: Incoming,
     backend: B,
-    mut session: Session,
+    mut session: RedisSession,
     mut stopped: watch::Receiver<bool>,
 ) {
     session.statistics.connected.fetch_add(1, Ordering::Relaxed);

@@ -1,8 +1,8 @@
 //! The request loop for a single connection.
 //!
-//! All requests that have arrived so far are parsed into one [`Batch`], which usually takes one
-//! backend call and one socket write. Meanwhile the connection keeps reading (`duplex.rs`), as far
-//! as the client memory limit allows (`memory.rs`).
+//! All requests that have arrived so far are parsed into one [`RequestBatch`], which usually takes
+//! one backend call and one socket write. Meanwhile the connection keeps reading (`duplex.rs`), as
+//! far as the client memory limit allows (`memory.rs`).
 //!
 //! The loop itself is `serve_while`. It calls `fill_batch`, which passes each request to the
 //! session, and then `execute_batch`, which calls the backend (`calls.rs`) and renders the replies.
@@ -19,19 +19,19 @@ mod outage;
 mod stream;
 mod tally;
 
-use crate::backend::{Backend, Remedy, skip_frames};
-use crate::batch::{Batch, Slot};
+use crate::backend::{Backend, SubmitError};
+use crate::batch::RequestBatch;
 use crate::commands::{local, quorate_command};
 use crate::memory::{Account, POLL_INTERVAL};
 use crate::next_action::NextAction;
 use crate::renderer::Renderer;
-use crate::session::{Flow, Session};
+use crate::session::{Flow, RedisSession};
 use crate::settings::Settings;
 use crate::wire::parser::Parser;
 use bytes::{Buf, BytesMut};
-use calls::Call;
+use calls::Calls;
 use duplex::{BUSY_READ_BYTES, Duplex, IDLE_READ_BYTES, Progress};
-use outage::{SETTLE_TIME, Stage};
+use outage::{AfterFailure, SETTLE_TIME, Stage};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -55,19 +55,15 @@ const LINGER: Duration = Duration::from_secs(1);
 /// Above this many connections, idle connections shrink their buffers back to the initial size.
 const BUFFERED_CONNECTIONS_MAX: u64 = 256;
 
-/// The memory that we account for each argument during execution, covering its span and a short
-/// reply.
-const ARGUMENT_BYTES: usize = 16;
-
 /// One client connection.
 #[derive(Debug)]
 pub struct Connection<S, B> {
     io: Duplex<S>,
     backend: B,
-    session: Session,
+    session: RedisSession,
     settings: Arc<Settings>,
     parser: Parser,
-    batch: Batch,
+    batch: RequestBatch,
     /// The size limit for the next batch, based on how fast recent batches were.
     batch_bytes: usize,
     tally: Tally,
@@ -91,7 +87,7 @@ impl<B: Backend> Connection<Stream, B> {
         while self.serve_while(|batch| !batch.has_streak()).await? {
             self.io = self.io.convert(|stream| stream.switch_threads(&event_loop))?;
             let served = event_loop.executor.spawn(async move {
-                let is_open = self.serve_while(Batch::has_streak).await?;
+                let is_open = self.serve_while(RequestBatch::has_streak).await?;
                 io::Result::Ok(is_open.then_some(self))
             });
             let Some(moved) = served.await? else { break };
@@ -109,7 +105,12 @@ where
 {
     /// Creates a connection. When `shutdown` becomes true or its sender is dropped, the connection
     /// finishes its current batch and closes.
-    pub fn new(stream: S, backend: B, session: Session, shutdown: watch::Receiver<bool>) -> Self {
+    pub fn new(
+        stream: S,
+        backend: B,
+        session: RedisSession,
+        shutdown: watch::Receiver<bool>,
+    ) -> Self {
         let settings = Arc::clone(&session.settings);
         Connection {
             io: Duplex::new(stream),
@@ -120,7 +121,7 @@ where
             batch_bytes: calls::FIRST_BATCH_BYTES.min(settings.max_batch_bytes),
             settings,
             session,
-            batch: Batch::default(),
+            batch: RequestBatch::default(),
             tally: Tally::default(),
             stage: Stage::New,
             is_queue_busy: false,
@@ -139,7 +140,7 @@ where
     }
 
     /// Serves batches while `condition` holds. Returns whether the connection is still open.
-    async fn serve_while(&mut self, condition: fn(&Batch) -> bool) -> io::Result<bool> {
+    async fn serve_while(&mut self, condition: fn(&RequestBatch) -> bool) -> io::Result<bool> {
         let mut must_give_way = false;
         while condition(&self.batch) {
             // If there is no input, we are a subscriber that was woken for messages, and those must
@@ -173,7 +174,7 @@ where
                 self.session.submit_subscriptions(&self.backend);
                 // More subscription changes may follow right away, but any other reply has to wait
                 // for the confirmations.
-                if !matches!(next_action, NextAction::ReadInput) || !self.batch.slots.is_empty() {
+                if !matches!(next_action, NextAction::ReadInput) || !self.batch.sources.is_empty() {
                     Box::pin(self.send_confirmations()).await?;
                 }
             }
@@ -335,86 +336,86 @@ where
     /// `next_action` that is still to be done, merged with any action that rendering the replies
     /// produced.
     ///
-    /// The backend cuts a call short if the replies get long or the commands take a lot of work. We
-    /// submit the remaining commands in another call, after the client has received the replies so
-    /// far.
+    /// One backend call usually answers all commands. But the backend cuts a call short if the
+    /// replies get long or the commands take a lot of work, and we then call it again for the rest.
+    /// If a call fails, its error is the reply to every remaining command.
     async fn execute_batch(&mut self, mut next_action: NextAction) -> io::Result<NextAction> {
-        let Batch { count, through_writes, .. } = self.batch;
-        let mut commands = self.batch.commands.split().freeze();
-        let request_bytes = commands.len()
-            + self.batch.large.as_ref().map_or(0, |large| large.len())
-            + self.batch.locals.len()
-            + self.batch.slots.len() * size_of::<Slot>()
-            + self.batch.arguments * ARGUMENT_BYTES;
-        self.account.set(self.held_bytes() + request_bytes);
-        let call_from = |first| if first < through_writes { Call::Writes } else { Call::Reads };
-        let mut outcome = if let NextAction::Block(blocking) = next_action {
+        self.account.set(self.held_bytes() + self.batch.held_bytes());
+        let mut calls = Calls::new(&mut self.batch);
+        let mut result = if let NextAction::Block(blocking) = next_action {
             next_action = NextAction::NextBatch;
             // Boxed, because otherwise every connection would reserve memory for this future.
             Box::pin(self.block(*blocking)).await?
         } else {
-            self.call(call_from(0), count, &commands).await?
+            self.call(calls.kind(), self.batch.count, calls.frames()).await?
         };
 
-        // `first` is the first command of the previous call, and `next` is the next command to
-        // answer.
-        let mut first = 0;
-        let mut next = 0;
+        // Merge the backend's replies with the local ones, in the order of the requests.
         let mut errors = self.batch.errors;
-        let mut first_failure = None;
-        let mut slots = std::mem::take(&mut self.batch.slots);
-        for slot in slots.drain(..) {
-            if slot.is_command() {
-                if outcome.replies.is_empty() && outcome.error.is_none() && next > first {
-                    drop(outcome);
+        let mut failed_from = None;
+        let mut sources = std::mem::take(&mut self.batch.sources);
+        for source in sources.drain(..) {
+            let is_command = source.is_command();
+            if is_command {
+                if result.is_used_up() && calls.has_progressed() {
+                    // Free the replies so far and send them, so that the memory of one connection
+                    // stays bounded by a single call.
+                    drop(result);
                     self.write_output().await?;
-                    commands = skip_frames(&commands, next - first);
-                    // Commands that don't get executed go through the log for nothing, so we submit
-                    // at most twice as many as the previous call executed.
-                    let offered = (count - next).min(2 * (next - first));
-                    let length = commands.len() - skip_frames(&commands, offered).len();
-                    outcome =
-                        self.call(call_from(next), offered, &commands.slice(..length)).await?;
-                    first = next;
+                    let (count, frames) = calls.next_call();
+                    result = self.call(calls.kind(), count, &frames).await?;
                 }
-                next += 1;
+                calls.on_answered();
             }
 
             let start = self.io.output.len();
-            let is_command = slot.is_command();
-            if is_command && outcome.error.is_some() {
-                first_failure.get_or_insert(start);
+            if is_command && result.error.is_some() {
+                failed_from.get_or_insert(start);
             }
             let mut renderer = Renderer {
-                replies: &outcome.replies,
-                error: outcome.error.as_ref().map(|(_, text)| text.as_str()),
+                replies: &result.replies,
+                error: result.error.as_ref().map(|(_, text)| text.as_str()),
                 session: &mut self.session,
                 backend: &self.backend,
                 out: &mut self.io.output.bytes,
             };
-            if let Some(later) = renderer.slot(slot, &mut self.batch.locals).await {
+            if let Some(later) = renderer.render(source, &mut self.batch.locals).await {
                 next_action = next_action.and(later);
             }
-            outcome.replies.advance(outcome.replies.len() - renderer.replies.len());
+            result.replies.advance(result.replies.len() - renderer.replies.len());
             errors += u64::from(is_command && self.io.output.bytes.get(start) == Some(&b'-'));
         }
 
         self.session.statistics.errors.fetch_add(errors, Ordering::Relaxed);
-        self.batch.slots = slots;
+        self.batch.sources = sources;
         self.batch.clear();
         self.batch.shrink(self.kept_bytes());
 
-        let Some(((error, _), start)) = outcome.error.zip(first_failure) else {
-            return Ok(next_action);
-        };
-        self.stage.on_failure();
-        let is_silent = self.stage == Stage::Established && error.remedy() != Remedy::Reply;
-        if is_silent {
-            self.io.output.bytes.truncate(start);
+        match (result.error, failed_from) {
+            (Some((error, _)), Some(offset)) => {
+                Ok(self.on_failed_call(&error, offset, next_action))
+            }
+            _ => Ok(next_action),
         }
-        // Rule S16: standard clients only look for another master when their connection closes.
-        let closes = is_silent || self.backend.is_unavailable() || *self.shutdown.borrow();
-        Ok(if closes { next_action.and(NextAction::CLOSE) } else { next_action })
+    }
+
+    /// Carries out rule S16 for a failed call, whose replies start at `offset` in the output.
+    #[cold]
+    fn on_failed_call(
+        &mut self,
+        error: &SubmitError,
+        offset: usize,
+        next_action: NextAction,
+    ) -> NextAction {
+        let is_out_of_service = self.backend.is_unavailable() || *self.shutdown.borrow();
+        match self.stage.on_failure(error.remedy(), is_out_of_service) {
+            AfterFailure::Reply => next_action,
+            AfterFailure::ReplyAndClose => next_action.and(NextAction::CLOSE),
+            AfterFailure::CloseWithoutReply => {
+                self.io.output.bytes.truncate(offset);
+                next_action.and(NextAction::CLOSE)
+            }
+        }
     }
 
     /// The memory that the connection holds between batches.

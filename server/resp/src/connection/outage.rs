@@ -30,6 +30,17 @@ pub(super) enum Stage {
     Established,
 }
 
+/// What the client sees of a call that has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AfterFailure {
+    /// Each of its commands gets the error.
+    Reply,
+    /// The connection then closes, because only that makes a client look for another master.
+    ReplyAndClose,
+    /// The connection closes after the earlier replies, as if the server had crashed.
+    CloseWithoutReply,
+}
+
 impl Stage {
     #[inline]
     pub(super) fn on_command(&mut self, command: &str) {
@@ -38,9 +49,18 @@ impl Stage {
         }
     }
 
-    pub(super) fn on_failure(&mut self) {
+    /// Decides what the client sees after a call has failed for good. `is_out_of_service` means
+    /// that this replica is unavailable or shutting down.
+    pub(super) fn on_failure(&mut self, remedy: Remedy, is_out_of_service: bool) -> AfterFailure {
         if *self == Self::FirstCommand {
             *self = Self::New;
+        }
+        if *self == Self::Established && remedy != Remedy::Reply {
+            AfterFailure::CloseWithoutReply
+        } else if is_out_of_service {
+            AfterFailure::ReplyAndClose
+        } else {
+            AfterFailure::Reply
         }
     }
 
@@ -67,5 +87,28 @@ impl Stage {
             return true;
         }
         self == Self::Established && waited < backend.outage_timeout() && !backend.has_given_up()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_command_gets_the_error() {
+        let mut stage = Stage::FirstCommand;
+        assert_eq!(stage.on_failure(Remedy::Wait, true), AfterFailure::ReplyAndClose);
+        assert_eq!(stage, Stage::New);
+    }
+
+    #[test]
+    fn established_connection_closes_silently() {
+        let after = Stage::Established.on_failure(Remedy::Wait, false);
+        assert_eq!(after, AfterFailure::CloseWithoutReply);
+    }
+
+    #[test]
+    fn invalid_command_keeps_the_connection() {
+        assert_eq!(Stage::Established.on_failure(Remedy::Reply, false), AfterFailure::Reply);
     }
 }

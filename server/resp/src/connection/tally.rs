@@ -5,7 +5,7 @@
 //! the slow log would show while we are still parsing the batch.
 
 use crate::commands::Spec;
-use crate::session::Session;
+use crate::session::RedisSession;
 use crate::slow_log::shorten;
 use quorate_store::OwnedArgs;
 use quorate_store::{Args, category};
@@ -40,7 +40,7 @@ impl Tally {
 
     /// Records the requests, splitting the time since `started` among them. `started` is `None` for
     /// a blocking command, because its wait doesn't count.
-    pub(super) fn finish(&mut self, session: &mut Session, started: Option<Instant>) {
+    pub(super) fn finish(&mut self, session: &mut RedisSession, started: Option<Instant>) {
         let requests: u64 = self.runs.iter().map(|(_, count)| count).sum();
         if requests == 0 {
             return;

@@ -3,7 +3,7 @@
 //! A session caches its user, and only looks it up again when the user list's version has changed.
 //! This lets `ACL SETUSER` apply to open connections without every request taking a lock.
 
-use super::Session;
+use super::RedisSession;
 use crate::commands::Spec;
 use crate::next_action::NextAction;
 use crate::users::{PasswordHash, User, Users};
@@ -64,7 +64,7 @@ impl Login {
     }
 }
 
-impl Session {
+impl RedisSession {
     /// Keeps `flag` up to date with whether this session has a user.
     pub(crate) fn report_logins_to(&mut self, flag: LoginFlag) {
         self.login.socket_flag = flag;

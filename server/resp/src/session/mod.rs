@@ -1,8 +1,8 @@
 //! A connection's state between requests, and how each request changes it.
 //!
-//! The connection passes each parsed request to `Session::accept`, which authorizes it and then
-//! does one of three things: answers it locally, queues it in the open transaction, or encodes it
-//! into the batch. Nothing in this module awaits the backend.
+//! The connection passes each parsed request to `RedisSession::accept`, which authorizes it and
+//! then does one of three things: answers it locally, queues it in the open transaction, or encodes
+//! it into the batch. Nothing in this module awaits the backend.
 //!
 //! If a request depends on the results of earlier ones or doesn't fit into the batch, `accept`
 //! returns `Flow::Defer`. The request then stays in the input buffer and is accepted again after
@@ -13,7 +13,7 @@ mod login;
 
 use crate::audit;
 use crate::backend::{Backend, Freshness};
-use crate::batch::{Batch, Slot};
+use crate::batch::{ReplySource, RequestBatch};
 use crate::clients::Client;
 use crate::commands::cluster_versions::check_active;
 use crate::commands::transaction::{Queued, Transaction};
@@ -90,7 +90,7 @@ fn replies_later(local: Local, args: Args<'_>) -> bool {
 
 /// The state of one connection.
 #[derive(Debug)]
-pub struct Session {
+pub struct RedisSession {
     pub(crate) client: Arc<Client>,
     /// The client's address for the audit log. We format it once up front, because every script
     /// call includes it.
@@ -119,23 +119,23 @@ pub struct Session {
     watches: PackedItems,
 }
 
-impl Drop for Session {
+impl Drop for RedisSession {
     fn drop(&mut self) {
         self.statistics.clients.remove(self.client.id);
     }
 }
 
-impl Session {
+impl RedisSession {
     /// Creates the session for a new connection.
     pub fn new(
         id: u64,
         peer: Option<SocketAddr>,
         statistics: Arc<Statistics>,
         settings: Arc<Settings>,
-    ) -> Session {
+    ) -> RedisSession {
         let login = Login::new(&settings.users);
         let client = statistics.clients.add(id, peer, login.user.as_deref().map_or("", User::name));
-        let mut session = Session {
+        let mut session = RedisSession {
             client,
             peer: peer.map_or_else(|| "unknown".into(), |peer| peer.to_string()),
             login,
@@ -243,9 +243,15 @@ impl Session {
     pub(crate) fn accept<B: Backend>(
         &mut self,
         args: Args<'_>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         backend: &B,
-        run_local: impl FnOnce(&mut Session, Local, Args<'_>, &B, &mut BytesMut) -> Option<NextAction>,
+        run_local: impl FnOnce(
+            &mut RedisSession,
+            Local,
+            Args<'_>,
+            &B,
+            &mut BytesMut,
+        ) -> Option<NextAction>,
     ) -> Flow {
         self.command = None;
         let Some(name) = args.get(0) else { return Flow::Continue };
@@ -356,7 +362,7 @@ impl Session {
         &mut self,
         (spec, parser): (&Spec, Parser),
         args: Args<'_>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         backend: &B,
     ) -> Flow {
         let mut buffer = Vec::new();
@@ -378,7 +384,7 @@ impl Session {
         &mut self,
         (spec, operation): (&'static Spec, &'static Operation),
         args: Args<'_>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         backend: &B,
     ) -> Flow {
         let timeout_ms = operation.timeout_ms(&args.from(1).iter().collect::<Vec<_>>());
@@ -408,7 +414,7 @@ impl Session {
     /// Adds a reply that does not need the backend.
     pub(crate) fn answer(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         write: impl FnOnce(&mut Writer<'_>),
     ) -> Flow {
         let start = batch.locals.len();
@@ -420,7 +426,7 @@ impl Session {
     }
 
     /// Answers with an error and aborts the open transaction.
-    fn reject(&mut self, batch: &mut Batch, text: &str) -> Flow {
+    fn reject(&mut self, batch: &mut RequestBatch, text: &str) -> Flow {
         if let Some(transaction) = &mut self.transaction {
             transaction.aborted = true;
         }
@@ -448,7 +454,7 @@ impl Session {
         name: &'static str,
         command: &Command<'_>,
         queue: Option<Vec<Queued>>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         backend: &B,
     ) -> Flow {
         if let Err(text) = self.check_version(name, command, backend) {
@@ -486,20 +492,20 @@ impl Session {
 
         let muted = self.take_muted();
         let protocol = self.protocol;
-        let slot = match queue {
+        let source = match queue {
             None => match published(command) {
                 Some((kind, channel)) => {
-                    Slot::Publish { protocol, muted, kind, channel: channel.to_vec() }
+                    ReplySource::Publish { protocol, muted, kind, channel: channel.to_vec() }
                 }
                 None => {
                     let is_lookup = !command.is_write() && self.command.is_some_and(Spec::has_keys);
-                    Slot::Store { protocol, muted, name, is_lookup }
+                    ReplySource::Store { protocol, muted, name, is_lookup }
                 }
             },
-            Some(queue) => Slot::Exec { protocol, muted, queue },
+            Some(queue) => ReplySource::Exec { protocol, muted, queue },
         };
         batch.large = large;
-        batch.push_command(slot, command);
+        batch.push_command(source, command);
         if batch.is_complete() { Flow::Execute } else { Flow::Continue }
     }
 
@@ -507,7 +513,7 @@ impl Session {
         &mut self,
         control: Control,
         args: Args<'_>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         backend: &B,
     ) -> Flow {
         match control {
@@ -556,7 +562,7 @@ impl Session {
     fn request_versions<B: Backend>(
         &mut self,
         args: Args<'_>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         backend: &B,
     ) -> Flow {
         if self.transaction.is_some() {
@@ -585,11 +591,14 @@ impl Session {
         let protocol = self.protocol;
         let muted = self.take_muted();
         command.encode_framed(self.database, &mut batch.commands);
-        batch.push_command(Slot::Watch { protocol, muted, keys: OwnedArgs::new(keys) }, &command);
+        batch.push_command(
+            ReplySource::Watch { protocol, muted, keys: OwnedArgs::new(keys) },
+            &command,
+        );
         Flow::Execute
     }
 
-    fn exec<B: Backend>(&mut self, batch: &mut Batch, backend: &B) -> Flow {
+    fn exec<B: Backend>(&mut self, batch: &mut RequestBatch, backend: &B) -> Flow {
         let Some(transaction) = &self.transaction else {
             return self.answer(batch, |w| w.error("ERR EXEC without MULTI"));
         };
@@ -636,7 +645,7 @@ impl Session {
         &mut self,
         spec: &Spec,
         args: Args<'_>,
-        batch: &mut Batch,
+        batch: &mut RequestBatch,
         backend: &B,
     ) -> Flow {
         let Some(transaction) = &mut self.transaction else {
@@ -699,7 +708,7 @@ impl Session {
     }
 
     /// Replies to a protocol violation. The connection is closed afterwards.
-    pub(crate) fn protocol_error(&mut self, text: &str, batch: &mut Batch) -> NextAction {
+    pub(crate) fn protocol_error(&mut self, text: &str, batch: &mut RequestBatch) -> NextAction {
         let start = batch.locals.len();
         Writer::new(&mut batch.locals, self.protocol).error(&format!("ERR Protocol error: {text}"));
         batch.push_local(start);
@@ -711,7 +720,7 @@ impl Session {
 ///
 /// # Errors
 /// Returns the error reply if it is not.
-pub(crate) fn check_context(session: &Session, spec: &Spec) -> Result<(), ErrorText> {
+pub(crate) fn check_context(session: &RedisSession, spec: &Spec) -> Result<(), ErrorText> {
     use Control::{Subscribe, Unsubscribe};
     let is_subscription = matches!(spec.handler, Handler::Control(Subscribe(_) | Unsubscribe(_)));
     if is_subscription && session.queued_len() >= 0 {
@@ -742,6 +751,6 @@ fn changes_subscriptions(args: Args<'_>) -> bool {
 }
 
 /// Whether the client is a RESP2 subscriber, which cannot tell replies from messages.
-pub(crate) fn receives_only_messages(session: &Session) -> bool {
+pub(crate) fn receives_only_messages(session: &RedisSession) -> bool {
     session.subscriber.is_some() && session.protocol == Protocol::Resp2
 }

@@ -245,7 +245,7 @@ async fn a_blocked_client_is_closed_if_others_wait_for_its_memory() {
     let mut others = [3, 4].map(|id| memory::Account::new(Arc::clone(&statistics.memory), id));
     others.iter_mut().for_each(|other| other.set(memory::LIMIT_BYTES / 8 * 3 - 450_000));
     let [mut worker, mut producer] = [1, 2].map(|id| {
-        let session = Session::new(id, None, Arc::clone(&statistics), Arc::default());
+        let session = RedisSession::new(id, None, Arc::clone(&statistics), Arc::default());
         Client::connect_as(&backend, session, 1 << 20)
     });
     worker.send(&encode(&["BLPOP", &"k".repeat(200_000), "0"])).await;

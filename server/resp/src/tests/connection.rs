@@ -170,7 +170,7 @@ async fn backend_error_is_the_reply_to_every_command_of_the_batch() {
 async fn command_newer_than_the_cluster_is_rejected_until_its_version_is_active() {
     let backend = Single::new(1);
     *backend.0.application_version.lock() = 0;
-    let mut session = Session::new(1, None, Arc::default(), Arc::default());
+    let mut session = RedisSession::new(1, None, Arc::default(), Arc::default());
     session.active_version = 0;
     let mut c = Client::connect_as(&backend, session, 1 << 20);
 
@@ -305,7 +305,7 @@ async fn client_that_does_not_read_its_replies_is_disconnected() {
 async fn long_reply_waits_while_slow_clients_occupy_the_memory() {
     let backend = Single::new(1);
     let statistics = Arc::<Statistics>::default();
-    let session = Session::new(1, None, Arc::clone(&statistics), Arc::default());
+    let session = RedisSession::new(1, None, Arc::clone(&statistics), Arc::default());
     let mut c = Client::connect_as(&backend, session, 1 << 20);
     let value = format!("$100000\r\n{}\r\n", "v".repeat(100_000));
     c.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}").as_bytes()).await;
@@ -327,7 +327,7 @@ async fn client_that_does_not_read_buffered_replies_is_disconnected() {
     // Like a TLS stream, the writer accepts replies before it can send them.
     let (mut client, server) = tokio::io::duplex(64);
     let settings = Settings { write_timeout: Duration::from_millis(50), ..Settings::default() };
-    let session = Session::new(1, None, Arc::default(), Arc::new(settings));
+    let session = RedisSession::new(1, None, Arc::default(), Arc::new(settings));
     let (_stop, stopped) = watch::channel(false);
     let server = tokio::io::BufWriter::new(server);
     let connection = Connection::new(server, Single::new(1), session, stopped);

@@ -6,7 +6,7 @@ use quorate_support::server::client::encode;
 #[tokio::test]
 async fn a_repeatedly_exceeded_hard_limit_is_reported_and_can_be_raised() {
     let statistics = Arc::<Statistics>::default();
-    let session = Session::new(1, None, Arc::clone(&statistics), Arc::default());
+    let session = RedisSession::new(1, None, Arc::clone(&statistics), Arc::default());
     let mut c = Client::connect_as(&Single::new(1), session, 1 << 20);
     c.check("SADD s x", ":1\r\n").await;
     c.check("CONFIG SET command-time-limit 10", "+OK\r\n").await;

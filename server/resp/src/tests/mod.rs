@@ -262,11 +262,11 @@ impl Client {
     }
 
     fn connect_with(backend: &Single, settings: Settings, pipe_bytes: usize) -> Client {
-        let session = Session::new(1, None, Arc::default(), Arc::new(settings));
+        let session = RedisSession::new(1, None, Arc::default(), Arc::new(settings));
         Client::connect_as(backend, session, pipe_bytes)
     }
 
-    fn connect_as(backend: &Single, session: Session, pipe_bytes: usize) -> Client {
+    fn connect_as(backend: &Single, session: RedisSession, pipe_bytes: usize) -> Client {
         let runner =
             crate::scripts::Runner::new(&session.settings, Arc::clone(&backend.0.broker), WORKER);
         *backend.0.runner.lock() = runner;

@@ -6,7 +6,7 @@ use super::*;
 /// limit.
 async fn send_without_reading(backend: &Single, requests: &str) -> (Client, bool) {
     let statistics = Statistics::default().with_buffer_limit(0);
-    let session = Session::new(1, None, statistics.into(), Settings::default().into());
+    let session = RedisSession::new(1, None, statistics.into(), Settings::default().into());
     let mut c = Client::connect_as(backend, session, 64 << 10);
     let is_sent = c.stream.write_all(requests.as_bytes()).await.is_ok();
     (c, is_sent)
@@ -183,7 +183,7 @@ async fn concurrent_pipelines_that_exceed_the_memory_together_all_complete() {
     let value = "v".repeat(50_000);
     let mut clients = tokio::task::JoinSet::new();
     for id in 1..=12 {
-        let session = Session::new(id, None, Arc::clone(&statistics), Arc::default());
+        let session = RedisSession::new(id, None, Arc::clone(&statistics), Arc::default());
         let mut c = Client::connect_as(&backend, session, 64 << 10);
         let (pair, replies) = (set(&value) + "GET k\r\n", format!("+OK\r\n$50000\r\n{value}\r\n"));
         clients.spawn(async move {

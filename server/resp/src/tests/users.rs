@@ -297,7 +297,7 @@ async fn one_user_cannot_take_all_connections() {
     let settings = Arc::new(Settings { max_clients: 32, ..server.settings.clone() });
     let statistics = Arc::<Statistics>::default();
     let connect = |id| {
-        let session = Session::new(id, None, Arc::clone(&statistics), Arc::clone(&settings));
+        let session = RedisSession::new(id, None, Arc::clone(&statistics), Arc::clone(&settings));
         Client::connect_as(&server.backend, session, 1024)
     };
     let mut admitted: Vec<_> = (1..=30).map(connect).collect();

@@ -18,7 +18,7 @@ mod outcome;
 mod proxy;
 
 pub(crate) use expiry::{Expiry, Moment};
-pub(crate) use outcome::Outcome;
+pub(crate) use outcome::GroupOutcome;
 pub use proxy::GROUPS_MAX;
 pub(crate) use proxy::parse as parse_group;
 
@@ -255,7 +255,7 @@ impl Sessions {
     #[inline]
     pub(crate) fn deliver(
         &mut self,
-        outcome: Outcome,
+        outcome: GroupOutcome,
         table: &SessionTable,
         leads: Option<Ballot>,
         at: Moment,
@@ -263,7 +263,7 @@ impl Sessions {
     ) {
         let Metrics { counters, histograms, log_limits, .. } = metrics;
         match outcome {
-            Outcome::Applied { session, first, count, duplicates, replies } => {
+            GroupOutcome::Applied { session, first, count, duplicates, replies } => {
                 counters.commands_applied += u64::from(count);
                 counters.commands_deduplicated += u64::from(duplicates);
                 if let Some((session, callers)) = self.own(session) {
@@ -271,18 +271,18 @@ impl Sessions {
                     session.on_applied(first, count, &replies, at.now, callers, record);
                 }
             }
-            Outcome::Duplicate(group) => {
+            GroupOutcome::Duplicate(group) => {
                 counters.commands_deduplicated += u64::from(group.count);
                 if let Some((session, _)) = self.own(group.session).filter(|_| group.count == 0) {
                     session.on_probe(&group, at);
                 }
             }
-            Outcome::Recorded(session, kept) => {
+            GroupOutcome::Recorded(session, kept) => {
                 if !self.proxy.is_empty() {
                     self.proxy.on_applied(session, kept.as_deref().unwrap_or(table));
                 }
             }
-            Outcome::Gap(group, expected) => {
+            GroupOutcome::Gap(group, expected) => {
                 counters.session_gaps += 1;
                 if let Some(times) = log_limits.session_gaps.add(1, at.now) {
                     log_skipped(&group, expected, times, "an earlier command is missing");
@@ -292,7 +292,7 @@ impl Sessions {
                     None => self.proxy.on_gap(&group, expected),
                 }
             }
-            Outcome::Deferred(group, expected, kept) => {
+            GroupOutcome::Deferred(group, expected, kept) => {
                 if let Some(times) = log_limits.deferred_commands.add(1, at.now) {
                     let reason = "they were late, or their batch ran out of work or reply budget";
                     log_skipped(&group, expected, times, reason);
@@ -304,18 +304,18 @@ impl Sessions {
                     }
                 }
             }
-            Outcome::NoSession(id) => match self.own(id) {
+            GroupOutcome::NoSession(id) => match self.own(id) {
                 Some((session, callers)) => session.on_closed(callers),
                 None => self.proxy.on_no_session(id),
             },
-            Outcome::SessionCommand(SessionCommand::Open { session, .. }) => {
+            GroupOutcome::SessionCommand(SessionCommand::Open { session, .. }) => {
                 if session == self.local.id() {
                     self.local.on_opened(at.now);
                 }
                 self.epochs.on_opened(session, leads, at.now);
                 self.proxy.on_session_command(session);
             }
-            Outcome::SessionCommand(SessionCommand::Close { session }) => {
+            GroupOutcome::SessionCommand(SessionCommand::Close { session }) => {
                 self.proxy.on_session_command(session);
             }
         }

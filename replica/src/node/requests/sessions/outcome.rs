@@ -6,7 +6,7 @@ use quorate_consensus::batch::{GroupHeader, SessionCommand};
 use quorate_consensus::session::SessionTable;
 
 /// What clients need to know about an applied value.
-pub(crate) enum Outcome {
+pub(crate) enum GroupOutcome {
     Applied {
         session: u64,
         first: u64,
@@ -27,25 +27,25 @@ pub(crate) enum Outcome {
     SessionCommand(SessionCommand),
 }
 
-impl Outcomes for Vec<Outcome> {
+impl Outcomes for Vec<GroupOutcome> {
     fn on_applied(&mut self, commands: &AppliedCommands<'_>) {
         let AppliedCommands { session, first, count, duplicates, replies } = *commands;
         let replies = replies.clone();
-        self.push(Outcome::Applied { session, first, count, duplicates, replies });
+        self.push(GroupOutcome::Applied { session, first, count, duplicates, replies });
     }
 
     fn on_duplicate(&mut self, group: &GroupHeader) {
-        self.push(Outcome::Duplicate(*group));
+        self.push(GroupOutcome::Duplicate(*group));
     }
 
     fn on_recorded(&mut self, session: u64, _: &SessionTable) {
-        self.push(Outcome::Recorded(session, None));
+        self.push(GroupOutcome::Recorded(session, None));
     }
 
     fn before_session_commands(&mut self, sessions: &SessionTable) {
         for outcome in self {
-            if let Outcome::Recorded(session, kept @ None)
-            | Outcome::Deferred(GroupHeader { session, .. }, _, kept @ None) = outcome
+            if let GroupOutcome::Recorded(session, kept @ None)
+            | GroupOutcome::Deferred(GroupHeader { session, .. }, _, kept @ None) = outcome
             {
                 *kept = Some(Box::new(sessions.only([*session])));
             }
@@ -53,18 +53,18 @@ impl Outcomes for Vec<Outcome> {
     }
 
     fn on_gap(&mut self, group: &GroupHeader, expected: u64) {
-        self.push(Outcome::Gap(*group, expected));
+        self.push(GroupOutcome::Gap(*group, expected));
     }
 
     fn on_deferred(&mut self, group: &GroupHeader, expected: u64) {
-        self.push(Outcome::Deferred(*group, expected, None));
+        self.push(GroupOutcome::Deferred(*group, expected, None));
     }
 
     fn on_no_session(&mut self, session: u64) {
-        self.push(Outcome::NoSession(session));
+        self.push(GroupOutcome::NoSession(session));
     }
 
     fn on_session_command(&mut self, command: SessionCommand) {
-        self.push(Outcome::SessionCommand(command));
+        self.push(GroupOutcome::SessionCommand(command));
     }
 }
