@@ -37,7 +37,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The stage `upgrade` builds the commit of the release.
+          # The stages `upgrade` and `semver` build the last release.
           fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
         with:
