@@ -11,7 +11,7 @@ use crate::probes::{self, Probes};
 use crate::workload::Workload;
 use quorate::{BytesMut, Context, Describer, Slot};
 use quorate_replica::REPLY_BYTES_MAX;
-use quorate_sim::Requests;
+use quorate_simulator::Requests;
 use std::ops::RangeInclusive;
 
 /// A history ends early once its requests, replies and checkpoints add up to this size.
@@ -329,7 +329,8 @@ mod tests {
     fn a_history_with_large_replies_ends_early() {
         let workload = Simulation::new(|| Verbose, |_, _| vec![], |_, _| vec![]).workload;
         let machine = &mut Hosts::default().reference(0).start(|| Box::new(Verbose));
-        let plan = Plan { seed: 0, commands: 100, trace: false, describe: quorate_sim::show_bytes };
+        let plan =
+            Plan { seed: 0, commands: 100, trace: false, describe: quorate_simulator::show_bytes };
         let history = History::record(&workload, machine, plan).unwrap();
         assert_eq!(history.steps.iter().filter(|step| !step.reply.is_empty()).count(), 65);
     }

@@ -7,7 +7,7 @@ use crate::host::{Host, HostedMachine, Hosts, hash, on_new_thread};
 use crate::workload::{Create, Workload};
 use quorate::{BytesMut, Context};
 use quorate_replica::StateMachine;
-use quorate_sim::{attempt, serialize};
+use quorate_simulator::{attempt, serialize};
 use std::ops::RangeInclusive;
 
 impl Recorder for HostedMachine {

@@ -156,7 +156,7 @@ use history::Plan;
 use host::{Hosts, on_new_thread};
 use quorate::durable::DurableStateMachine;
 use quorate::{Describer, StateMachine, Typed, TypedStateMachine};
-use quorate_sim::run_application;
+use quorate_simulator::run_application;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::io::{self, Write};
@@ -213,7 +213,7 @@ impl Simulation {
         // Generated commands contain no secrets, and a failure report needs their contents.
         let show = |bytes: &[u8]| match Typed::<M>::decode_command(bytes) {
             Some(command) => format!("{command:?}"),
-            None => quorate_sim::show_bytes(bytes),
+            None => quorate_simulator::show_bytes(bytes),
         };
         Self::with_generators(
             Machine::in_memory(move || Typed::new(machine())),
@@ -336,7 +336,7 @@ impl Simulation {
             machine,
             workload: Arc::new(workload),
             history_commands_max: 100_000,
-            describe: quorate_sim::show_bytes,
+            describe: quorate_simulator::show_bytes,
             same_variables: BTreeSet::new(),
         }
     }

@@ -7,7 +7,7 @@
 use crate::history::{Call, Recorder};
 use crate::host::hash;
 use quorate::{BytesMut, Context};
-use quorate_sim::Requests;
+use quorate_simulator::Requests;
 
 /// Maximum number of time jumps that we check per history. Each check serializes the state twice.
 const PROBES_MAX: usize = 48;

@@ -7,7 +7,7 @@ use crate::workload::Open;
 use quorate::durable::{Snapshot, SnapshotFile};
 use quorate::{BytesMut, Context};
 use quorate_replica::{DurableStateMachine, Syncer, pack_files, unpack_files};
-use quorate_sim::attempt;
+use quorate_simulator::attempt;
 use std::io::{self, Read};
 use std::num::NonZeroU64;
 use std::ops::RangeInclusive;

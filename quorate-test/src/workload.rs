@@ -4,7 +4,7 @@ use crate::host::{Hosts, lock};
 use crate::{REPLIES_MAX, REQUEST_BYTES_MAX, Rng};
 use quorate::Describer;
 use quorate_replica::{AnyStateMachine, DurableStateMachine};
-use quorate_sim::{Application, Requests};
+use quorate_simulator::{Application, Requests};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};

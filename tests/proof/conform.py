@@ -34,7 +34,8 @@ def program():
 def build():
     """Builds the binaries, and returns their directory."""
     command = ["cargo", "build", "--message-format=json-render-diagnostics", "--profile=checked",
-               "-p", "quorate-tests", "-p", "quorate-sim", "--bin", "steps", "--bin", "quorate-sim"]
+               "-p", "quorate-protocol-tests", "-p", "quorate-sim",
+               "--bin", "steps", "--bin", "quorate-sim"]
     output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
     built = [json.loads(line) for line in output.splitlines()]
     steps = (item for item in built if item.get("executable") and item["target"]["name"] == "steps")

@@ -33,7 +33,7 @@ impl CorePump {
     /// If there is no leader after ten simulated seconds.
     #[must_use]
     pub fn new() -> Self {
-        let cores = quorate_tests::three_cores();
+        let cores = quorate_protocol_tests::three_cores();
         let mut pump =
             Self { persisted: vec![0; 3], cores, now: Nanos(0), accept: Accept::default() };
 

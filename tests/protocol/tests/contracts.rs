@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// The texts of all contracts in the core and in the log.
 fn contracts() -> Vec<String> {
     let mut found = Vec::new();
-    let root = quorate_tests::directory().join("../..");
+    let root = quorate_protocol_tests::directory().join("../..");
     let mut directories = vec![root.join("consensus/src"), root.join("pmem-log/src")];
     while let Some(directory) = directories.pop() {
         for file in std::fs::read_dir(directory).unwrap() {
@@ -40,18 +40,18 @@ fn contracts() -> Vec<String> {
 /// Prints the evaluations for `cargo xtask rules`.
 #[test]
 fn every_contract_is_reached() {
-    let scripts = quorate_tests::directory().join("scripts");
+    let scripts = quorate_protocol_tests::directory().join("scripts");
     for file in std::fs::read_dir(scripts).unwrap() {
         let path = file.unwrap().path();
-        quorate_tests::script::run_file(&path, false).unwrap();
+        quorate_protocol_tests::script::run_file(&path, false).unwrap();
     }
     for seed in 0..20 {
-        let _ = quorate_tests::script::walk::walk(seed, false, Default::default());
+        let _ = quorate_protocol_tests::script::walk::walk(seed, false, Default::default());
     }
     a_log_is_appended_and_trimmed();
     groups_are_applied_once(&[(1, 1, 3), (1, 2, 4), (7, 1, 1)], &[5, 3, 900]);
     checkpoints(&[2, 5]);
-    quorate_tests::passive::all();
+    quorate_protocol_tests::passive::all();
     let mut unreached = Vec::new();
     for text in contracts() {
         let times = quorate_consensus::contract::evaluations(&text);

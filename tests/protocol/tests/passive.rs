@@ -1,6 +1,6 @@
-//! Runs the passive follower scenarios from `quorate_tests::passive`.
+//! Runs the passive follower scenarios from `quorate_protocol_tests::passive`.
 
-use quorate_tests::passive;
+use quorate_protocol_tests::passive;
 
 // Rules B1, B2.
 #[test]

@@ -1,12 +1,12 @@
 //! Runs random walks on the cluster that the protocol scripts use.
 //!
-//! To run more seeds, use `WALK_SEEDS=20000 cargo test --profile checked -p quorate-tests --test
-//! random_walk`. `WALK_FIRST=n` sets the first seed. `WALK_SEED=n` runs a single seed and prints
-//! its trace.
+//! To run more seeds, use
+//! `WALK_SEEDS=20000 cargo test --profile checked -p quorate-protocol-tests --test random_walk`.
+//! `WALK_FIRST=n` sets the first seed. `WALK_SEED=n` runs a single seed and prints its trace.
 
 use quorate_consensus::trace::Trace;
-use quorate_tests::script::storm::storm;
-use quorate_tests::script::walk::{Walked, walk};
+use quorate_protocol_tests::script::storm::storm;
+use quorate_protocol_tests::script::walk::{Walked, walk};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -98,7 +98,7 @@ fn walk_many(count: u64) {
         }
         panic!(
             "{} of {count} seeds failed: {all:?}\nseed {seed}: {wrong}\nagain: WALK_SEED={seed} \
-             cargo test -p quorate-tests --test random_walk -- --nocapture",
+             cargo test -p quorate-protocol-tests --test random_walk -- --nocapture",
             failed.len()
         );
     }

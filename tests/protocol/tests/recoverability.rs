@@ -2,7 +2,7 @@
 //! available again whenever `docs/reference/guarantees.md` says that enough data is left.
 
 use quorate_consensus::{Change, Nanos, NodeId, Slot};
-use quorate_tests::script::cluster::{Cluster, Options};
+use quorate_protocol_tests::script::cluster::{Cluster, Options};
 use std::ops::RangeInclusive;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

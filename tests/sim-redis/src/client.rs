@@ -5,7 +5,7 @@
 use crate::server::NAME;
 use crate::world::World;
 use quorate::BytesMut;
-use quorate_sim::Cluster;
+use quorate_simulator::Cluster;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};

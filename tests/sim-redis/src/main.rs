@@ -36,7 +36,7 @@ const SCRIPT_WORKER: &str = "script-worker";
 #[derive(Parser)]
 struct Arguments {
     /// Run seeds A up to but excluding B (`A..B`), or N new seeds (`fresh:N`)
-    #[arg(long, value_parser = quorate_sim::parse_seeds)]
+    #[arg(long, value_parser = quorate_simulator::parse_seeds)]
     seeds: std::ops::Range<u64>,
     /// Print each request, reply and outage
     #[arg(long)]

@@ -6,7 +6,7 @@ use crate::messages::{News, await_results, leave_behind_a_backlog};
 use crate::queues::Queue;
 use crate::server::{self, Parts, Server};
 use crate::world::{Period, World};
-use quorate_sim::{Cluster, Outage};
+use quorate_simulator::{Cluster, Outage};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::hash::Hasher;

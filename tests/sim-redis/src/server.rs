@@ -9,7 +9,7 @@ use quorate_resp::users::Users;
 use quorate_resp::{Connection, RedisSession, Settings, Statistics};
 use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::health::{Checked, Health};
-use quorate_sim::{AnyStateMachine, Cluster};
+use quorate_simulator::{AnyStateMachine, Cluster};
 use quorate_store::{Command, Limits};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The state that all clients in a run share: the servers, the outages so far, and the verdict.
 
 use crate::server::Server;
-use quorate_sim::Cluster;
+use quorate_simulator::Cluster;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};

@@ -1,10 +1,10 @@
 //! Deterministic simulation of whole clusters. It runs Quorate's production code with simulated
 //! time, network, clocks and disks.
 //!
-//! [`run`] derives everything from one seed: the cluster size, timers and limits, how the network
-//! and disks behave (`shape.rs`), the faults (`plan.rs`) and the client requests. A single thread
-//! steps real [`quorate_replica::Node`]s with real logs, so the same seed always produces the same
-//! trace, byte for byte.
+//! [`Simulator::run`] derives everything from one seed: the cluster size, timers and limits, how
+//! the network and disks behave (`shape.rs`), the faults (`plan.rs`) and the client requests. A
+//! single thread steps real [`quorate_replica::Node`]s with real logs, so the same seed always
+//! produces the same trace, byte for byte.
 //!
 //! # Phases of a run
 //!
@@ -30,8 +30,7 @@
 //!   includes a quorum of every configuration that may still decide a slot.
 //! - 30 % of the runs have remote clients, which use the library's real client code (`remote.rs`).
 //! - [`run_application`] runs an application's state machine alongside the simulator's own
-//!   (`application.rs`). A tenth of the runs do this with the server's key-value store
-//!   (`store.rs`).
+//!   (`application.rs`). A tenth of the runs do this with the simulator's [`Store`], if it has one.
 //! - In a fifth of the runs, some state machine tasks span several turns, as they do when the
 //!   standby thread takes over (`tasks.rs`).
 //! - In a fifth of the runs, the state machine's callbacks are slow (`callbacks.rs`), and the
@@ -85,8 +84,6 @@ mod shards;
 mod shrink;
 mod spy;
 mod storage_faults;
-#[cfg(feature = "store")]
-mod store;
 mod successor;
 mod tasks;
 mod trace;
@@ -101,6 +98,6 @@ pub use coverage::{Coverage, CoveredBy, Row};
 pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;
 pub use quorate_replica::AnyStateMachine;
-pub use run::{Outcome, Remedy, RunKind, run, run_application, run_as, run_disaster, run_recorded};
+pub use random::Random;
+pub use run::{Outcome, Remedy, RunKind, Simulator, Store, run_application};
 pub use seeds::{InvalidSeeds, parse_seeds};
-pub use shrink::shrink;

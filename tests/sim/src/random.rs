@@ -4,7 +4,7 @@ use quorate_consensus::prng;
 
 /// SplitMix64 with the distributions of the simulator.
 #[derive(Clone, Debug)]
-pub(crate) struct Random(u64);
+pub struct Random(u64);
 
 /// Denominator of the probabilities of [`Random::chance`].
 pub(crate) const CERTAIN: u64 = 1_000_000;
@@ -12,7 +12,7 @@ pub(crate) const CERTAIN: u64 = 1_000_000;
 impl Random {
     /// Creates the random stream of `seed`.
     #[must_use]
-    pub(crate) fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         Self(mix(seed ^ 0x7c15_a3f1_90e2_b54d))
     }
 
@@ -24,28 +24,28 @@ impl Random {
     }
 
     /// The next 64 random bits.
-    pub(crate) fn word(&mut self) -> u64 {
+    pub fn word(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(prng::INCREMENT);
         mix(self.0)
     }
 
     /// A number below `bound`; 0 if `bound` is 0.
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
+    pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { ((u128::from(self.word()) * u128::from(bound)) >> 64) as u64 }
     }
 
     /// A number from `low` to `high`, both inclusive.
-    pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
+    pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
     /// Returns true with a probability of `parts` per million.
-    pub(crate) fn chance(&mut self, parts: u64) -> bool {
+    pub fn chance(&mut self, parts: u64) -> bool {
         self.below(CERTAIN) < parts
     }
 
     /// One of `choices`, which must not be empty.
-    pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len() as u64) as usize]
     }
 

@@ -9,8 +9,6 @@ use crate::plan::{self, Item};
 use crate::process::Replica;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
-#[cfg(feature = "store")]
-use crate::store::KeyValueStore;
 use crate::world::World;
 use crate::{disaster, expiry, maintenance, overload, shards};
 use quorate_consensus::buggify::Point;
@@ -111,10 +109,12 @@ pub enum Remedy {
 /// Kind of run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum RunKind {
-    /// See [`run`].
+    /// Random faults, within the limits of the guarantees.
     #[default]
     Plain,
-    /// See [`run_disaster`].
+    /// A quorum of disks is destroyed. The cluster must never make a wrong decision. It must
+    /// recover automatically if enough data is left, and otherwise a new cluster must be able to
+    /// replace it.
     Disaster,
     /// Passive followers: a completed write into their memory is their vote.
     Passive,
@@ -162,44 +162,72 @@ impl RunKind {
     }
 }
 
-/// Runs `seed` as a run of kind `run_kind`.
-#[must_use]
-pub fn run_as(run_kind: RunKind, seed: u64, trace: bool) -> Outcome {
-    let (shape, plan) = run_kind.draw(seed);
-    if run_kind == RunKind::Shards {
-        return shards::run(seed, shape, trace);
+/// A key-value store, which a tenth of the runs exercise alongside the simulator's own state
+/// machine. Its state machine must support checkpoints.
+#[derive(Clone)]
+pub struct Store {
+    /// Creates the state machines.
+    pub application: Arc<dyn Application>,
+    /// Creates the source of one run's requests.
+    pub requests: fn() -> Box<dyn Requests>,
+}
+
+impl std::fmt::Debug for Store {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Store").finish_non_exhaustive()
     }
-    run_plan(seed, shape, plan, trace)
 }
 
-/// Runs `seed`, and records the steps of all cores for `tests/proof/conform.py`. Not for
-/// [`RunKind::Shards`].
-#[must_use]
-pub fn run_recorded(run_kind: RunKind, seed: u64, steps: Trace) -> Outcome {
-    let (shape, plan) = run_kind.draw(seed);
-    let mut world = World::new(seed, shape, plan, false);
-    world.steps = steps;
-    run_world(world)
+/// Runs seeds. These fields and the seed determine a run entirely.
+#[derive(Clone, Debug, Default)]
+pub struct Simulator {
+    /// The kind of every run.
+    pub kind: RunKind,
+    /// Without a store, all runs use only the simulator's own state machine.
+    pub store: Option<Store>,
 }
 
-/// Runs `seed`.
-#[must_use]
-pub fn run(seed: u64, trace: bool) -> Outcome {
-    run_as(RunKind::Plain, seed, trace)
-}
+impl Simulator {
+    /// Runs `seed`.
+    #[must_use]
+    pub fn run(&self, seed: u64) -> Outcome {
+        self.run_seed(seed, false)
+    }
 
-/// Runs `seed` with a quorum of disks destroyed. The cluster must never make a wrong decision. It
-/// must recover automatically if enough data is left, and otherwise a new cluster must be able to
-/// replace it.
-#[must_use]
-pub fn run_disaster(seed: u64, trace: bool) -> Outcome {
-    run_as(RunKind::Disaster, seed, trace)
-}
+    /// Runs `seed`, and fills in [`Outcome::trace`].
+    #[must_use]
+    pub fn run_traced(&self, seed: u64) -> Outcome {
+        self.run_seed(seed, true)
+    }
 
-/// Runs `plan` with the shape and the random streams of `seed`.
-#[must_use]
-pub(crate) fn run_plan(seed: u64, shape: Shape, plan: Vec<Item>, trace: bool) -> Outcome {
-    run_world(World::new(seed, shape, plan, trace))
+    /// Runs `seed`, and records the steps of all cores for `tests/proof/conform.py`. Not for
+    /// [`RunKind::Shards`].
+    #[must_use]
+    pub fn run_recorded(&self, seed: u64, steps: Trace) -> Outcome {
+        let (shape, plan) = self.kind.draw(seed);
+        let mut world = World::new(seed, shape, plan, false);
+        world.steps = steps;
+        self.run_with_store(world)
+    }
+
+    fn run_seed(&self, seed: u64, trace: bool) -> Outcome {
+        let (shape, plan) = self.kind.draw(seed);
+        if self.kind == RunKind::Shards {
+            return shards::run(seed, shape, trace);
+        }
+        self.run_with_store(World::new(seed, shape, plan, trace))
+    }
+
+    /// Runs `world`, with the store if its shape calls for one.
+    pub(crate) fn run_with_store(&self, mut world: World) -> Outcome {
+        if world.shape.with_store
+            && let Some(store) = &self.store
+        {
+            world.clients.application = Some(Arc::clone(&store.application));
+            world.clients.application_requests = Some((store.requests)());
+        }
+        run_world(world)
+    }
 }
 
 /// Runs `seed` with an application alongside the simulator's own state machine.
@@ -218,11 +246,6 @@ pub fn run_application(
 }
 
 fn run_world(mut world: World) -> Outcome {
-    #[cfg(feature = "store")]
-    if world.shape.with_store && world.clients.application.is_none() {
-        world.clients.application = Some(Arc::new(KeyValueStore));
-        world.clients.application_requests = Some(Box::new(KeyValueStore));
-    }
     let seed = world.seed;
     let faults = world.plan.len() as u64;
     world.log(|| format!("seed {seed}"));

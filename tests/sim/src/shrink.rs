@@ -1,49 +1,59 @@
 //! Minimizes the fault plan of a failing run.
 
 use crate::plan::Item;
-use crate::run::{RunKind, run_plan};
+use crate::run::Simulator;
 use crate::shape::Shape;
+use crate::world::World;
 
 /// Limit of runs while minimizing.
 const TRIES_MAX: usize = 200;
 
-/// Drops faults from the plan of `seed` while it still violates the same invariant. Returns the
-/// remaining faults, one line each, and the number of faults of the whole plan.
-#[must_use]
-pub fn shrink(seed: u64, run_kind: RunKind, violation: &str) -> (Vec<String>, usize) {
-    let (shape, items) = run_kind.draw(seed);
-    let all = items.len();
-    let lines = smallest(seed, shape, items, violation).into_iter().map(|item| {
-        let at = item.at as f64 / 1e6;
-        let until = item.until as f64 / 1e6;
-        format!("{at:>10.3} ms to {until:>10.3} ms  {:?}", item.fault)
-    });
-    (lines.collect(), all)
-}
+impl Simulator {
+    /// Drops faults from the plan of `seed` while it still violates the same invariant. Returns the
+    /// remaining faults, one line each, and the number of faults of the whole plan.
+    #[must_use]
+    pub fn shrink(&self, seed: u64, violation: &str) -> (Vec<String>, usize) {
+        let (shape, items) = self.kind.draw(seed);
+        let all = items.len();
+        let lines = self.smallest(seed, shape, items, violation).into_iter().map(|item| {
+            let at = item.at as f64 / 1e6;
+            let until = item.until as f64 / 1e6;
+            format!("{at:>10.3} ms to {until:>10.3} ms  {:?}", item.fault)
+        });
+        (lines.collect(), all)
+    }
 
-fn smallest(seed: u64, shape: Shape, mut items: Vec<Item>, violation: &str) -> Vec<Item> {
-    let kind = kind_of(violation).to_owned();
-    let mut tries = 0;
-    let mut chunk = items.len().div_ceil(2).max(1);
-    loop {
-        let mut start = 0;
-        let mut dropped = false;
-        while start < items.len() && tries < TRIES_MAX {
-            tries += 1;
-            let mut fewer = items.clone();
-            fewer.drain(start..(start + chunk).min(fewer.len()));
-            let again = run_plan(seed, shape.clone(), fewer.clone(), false).violation;
-            if again.is_some_and(|again| kind_of(&again) == kind) {
-                items = fewer;
-                dropped = true;
-            } else {
-                start += chunk;
+    fn smallest(
+        &self,
+        seed: u64,
+        shape: Shape,
+        mut items: Vec<Item>,
+        violation: &str,
+    ) -> Vec<Item> {
+        let kind = kind_of(violation).to_owned();
+        let mut tries = 0;
+        let mut chunk = items.len().div_ceil(2).max(1);
+        loop {
+            let mut start = 0;
+            let mut dropped = false;
+            while start < items.len() && tries < TRIES_MAX {
+                tries += 1;
+                let mut fewer = items.clone();
+                fewer.drain(start..(start + chunk).min(fewer.len()));
+                let world = World::new(seed, shape.clone(), fewer.clone(), false);
+                let again = self.run_with_store(world).violation;
+                if again.is_some_and(|again| kind_of(&again) == kind) {
+                    items = fewer;
+                    dropped = true;
+                } else {
+                    start += chunk;
+                }
             }
+            if tries >= TRIES_MAX || (chunk == 1 && !dropped) {
+                return items;
+            }
+            chunk = (chunk / 2).max(1);
         }
-        if tries >= TRIES_MAX || (chunk == 1 && !dropped) {
-            return items;
-        }
-        chunk = (chunk / 2).max(1);
     }
 }
 

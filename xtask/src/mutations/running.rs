@@ -24,12 +24,12 @@ const VARIABLE: &str = "QUORATE_MUTATION";
 /// The suites, each with its package and binary.
 const SUITES: [(&str, &str, &str); 8] = [
     ("crash", "quorate-crash", "quorate-crash"),
-    ("contracts", "quorate-tests", "contracts"),
-    ("scripts", "quorate-tests", "scripts"),
-    ("walks", "quorate-tests", "random_walk"),
+    ("contracts", "quorate-protocol-tests", "contracts"),
+    ("scripts", "quorate-protocol-tests", "scripts"),
+    ("walks", "quorate-protocol-tests", "random_walk"),
     ("sim", "quorate-sim", "quorate-sim"),
     ("redis", "quorate-sim-redis", "quorate-sim-redis"),
-    ("conform", "quorate-tests", "steps"),
+    ("conform", "quorate-protocol-tests", "steps"),
     ("rdma", "quorate-transport-rdma", "quorate_transport_rdma"),
 ];
 

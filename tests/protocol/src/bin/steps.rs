@@ -2,10 +2,10 @@
 //! `tests/proof/conform.py`.
 
 use quorate_consensus::trace::Trace;
-use quorate_tests::script::commands::Interpreter;
-use quorate_tests::script::datadriven::parse;
-use quorate_tests::script::storm::storm;
-use quorate_tests::script::walk::walk;
+use quorate_protocol_tests::script::commands::Interpreter;
+use quorate_protocol_tests::script::datadriven::parse;
+use quorate_protocol_tests::script::storm::storm;
+use quorate_protocol_tests::script::walk::walk;
 use std::error::Error;
 use std::sync::Arc;
 

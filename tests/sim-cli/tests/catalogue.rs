@@ -1,7 +1,7 @@
 //! Checks that every test and mutation listed in the fault catalogue exists.
 #![allow(clippy::disallowed_methods, reason = "reads the sources, outside of any run")]
 
-use quorate_sim::{CoveredBy, Row};
+use quorate_simulator::{CoveredBy, Row};
 use std::path::Path;
 
 /// The parts of a text between backquotes.

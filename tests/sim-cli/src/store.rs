@@ -1,14 +1,13 @@
 //! Runs the server's key-value store as an [`Application`], with random commands.
 //!
 //! We use few keys and short deadlines, so that commands often collide on the same key or hit it
-//! just as it expires. `application.rs` compares the replies, states and checkpoints of all
+//! just as it expires. The simulator compares the replies, states and checkpoints of all
 //! replicas.
 
-use crate::application::{Application, Requests};
-use crate::random::Random;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_machine::KvMachine;
 use quorate_replica::{AnyStateMachine, Context, Describer};
+use quorate_simulator::{Application, Random, Requests};
 use quorate_store::{
     Aborted, Command, DiskLimit, Interpreter, Items, Limits, OPERATIONS, OwnedArgs, PackedItems,
     Script, Setting, Workspace,

@@ -1,14 +1,15 @@
 //! The `quorate-sim` command. It runs seeds, and prints each failure with a command that reproduces
 //! it.
+#![forbid(unsafe_code)]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "outside of the runs")]
 
 use anyhow::{Result, anyhow, bail};
 use clap::Parser;
 use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
-use quorate_sim::{
-    Coverage, CoveredBy, Focus, Outcome, Point, Remedy, Row, RunKind, parse_seeds, run_as,
-    run_recorded, shrink,
+use quorate_sim::simulator;
+use quorate_simulator::{
+    Coverage, CoveredBy, Focus, Outcome, Point, Remedy, Row, RunKind, parse_seeds,
 };
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -195,11 +196,12 @@ fn print_steps(seed: u64, run_kind: RunKind) -> Result<bool> {
     if !steps.is_on() {
         bail!("this build cannot record steps; build without `--release`");
     }
-    run_recorded(run_kind, seed, steps).violation.map_or(Ok(true), |violation| bail!(violation))
+    let outcome = simulator(run_kind).run_recorded(seed, steps);
+    outcome.violation.map_or(Ok(true), |violation| bail!(violation))
 }
 
 fn one(seed: u64, run_kind: RunKind, trace: bool) -> bool {
-    let outcome = run_as(run_kind, seed, true);
+    let outcome = simulator(run_kind).run_traced(seed);
     if trace {
         let mut out = std::io::stdout().lock();
         for line in &outcome.trace {
@@ -228,7 +230,7 @@ fn one(seed: u64, run_kind: RunKind, trace: bool) -> bool {
 fn explain(seed: u64, run_kind: RunKind, what: &str, trace: &[String]) {
     println!("\nseed {seed} FAILED: {what}");
     println!("commit {}", commit());
-    let (items, all) = shrink(seed, run_kind, what);
+    let (items, all) = simulator(run_kind).shrink(seed, what);
     if all > 0 {
         println!("{} of the {all} faults are enough to reproduce it:", items.len());
     }
@@ -334,7 +336,7 @@ fn many(plan: &Plan, jobs: usize) -> Sum {
                     {
                         return;
                     }
-                    let outcome = run_as(*run_kind, seed, false);
+                    let outcome = simulator(*run_kind).run(seed);
                     let mut sum = sum.lock();
                     if *fail_fast && !sum.failures.is_empty() {
                         return;
@@ -356,7 +358,7 @@ fn many(plan: &Plan, jobs: usize) -> Sum {
 
     report(&sum, begin.elapsed(), cpu_seconds() - cpu);
     for (seed, what) in sum.failures.iter().take(SHOWN) {
-        explain(*seed, *run_kind, what, &run_as(*run_kind, *seed, true).trace);
+        explain(*seed, *run_kind, what, &simulator(*run_kind).run_traced(*seed).trace);
     }
     sum
 }

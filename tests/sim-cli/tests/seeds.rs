@@ -2,26 +2,26 @@
 
 use quorate_replica::AnyStateMachine;
 use quorate_rig::machines::Counter;
-use quorate_sim::{
-    Application, Coverage, CoveredBy, Remedy, Requests, Row, RunKind, run, run_application, run_as,
-    run_disaster, shrink,
+use quorate_sim::simulator;
+use quorate_simulator::{
+    Application, Coverage, CoveredBy, Remedy, Requests, Row, RunKind, run_application,
 };
 use std::sync::Arc;
 
 /// Seeds that once failed, with their causes, and some that inject rare faults.
-const KEPT: &str = include_str!("../regressions.txt");
+const KEPT: &str = include_str!("../../sim/regressions.txt");
 
 #[test]
 #[ignore = "very slow"]
 fn long_same_seed_gives_the_same_trace() {
     for seed in 300..320 {
-        let first = run(seed, true);
-        let second = run(seed, true);
+        let first = simulator(RunKind::Plain).run_traced(seed);
+        let second = simulator(RunKind::Plain).run_traced(seed);
         assert_eq!(first.hash, second.hash, "seed {seed}");
         let differs = first.trace.iter().zip(&second.trace).find(|(a, b)| a != b);
         assert_eq!(differs, None, "seed {seed}");
         assert_eq!(first.trace.len(), second.trace.len(), "seed {seed}");
-        let quiet = run(seed, false);
+        let quiet = simulator(RunKind::Plain).run(seed);
         assert_eq!(quiet.hash, first.hash, "seed {seed}: tracing changes the run");
         assert_eq!(quiet.coverage, first.coverage, "seed {seed}");
     }
@@ -31,8 +31,8 @@ fn long_same_seed_gives_the_same_trace() {
 #[ignore = "very slow"]
 fn long_same_seed_gives_the_same_trace_with_shards() {
     for seed in 0..10 {
-        let first = run_as(RunKind::Shards, seed, true);
-        let second = run_as(RunKind::Shards, seed, true);
+        let first = simulator(RunKind::Shards).run_traced(seed);
+        let second = simulator(RunKind::Shards).run_traced(seed);
         assert_eq!(first.violation, None, "seed {seed}");
         assert_eq!((first.hash, &first.trace), (second.hash, &second.trace), "seed {seed}");
     }
@@ -74,7 +74,7 @@ fn long_same_seed_gives_the_same_trace_with_an_application() {
 
 #[test]
 fn different_seeds_give_different_runs() {
-    let [one, other] = [1, 2].map(|seed| run(seed, false));
+    let [one, other] = [1, 2].map(|seed| simulator(RunKind::Plain).run(seed));
     assert_eq!((one.violation, other.violation), (None, None));
     assert_ne!(one.hash, other.hash);
 }
@@ -85,7 +85,7 @@ fn long_fixed_seeds_pass_and_cover_most_faults() {
     let mut committed = 0;
     let mut coverage = Coverage::default();
     for seed in 1..=120 {
-        let outcome = run(seed, false);
+        let outcome = simulator(RunKind::Plain).run(seed);
         assert_eq!(outcome.violation, None, "seed {seed}");
         committed += outcome.commits;
         coverage.add(&outcome.coverage);
@@ -103,7 +103,7 @@ fn long_fixed_seeds_pass_and_cover_most_faults() {
 fn long_partition_heals_and_service_returns_within_two_seconds() {
     let partitions = RunKind::Focused("partitions".parse().unwrap());
     for seed in 1..=30 {
-        assert_eq!(run_as(partitions, seed, false).violation, None, "seed {seed}");
+        assert_eq!(simulator(partitions).run(seed).violation, None, "seed {seed}");
     }
 }
 
@@ -114,7 +114,7 @@ fn long_regression_seeds_pass() {
     let seeds: Vec<u64> = seeds.collect();
     assert!(!seeds.is_empty());
     for seed in seeds {
-        assert_eq!(run(seed, false).violation, None, "seed {seed}");
+        assert_eq!(simulator(RunKind::Plain).run(seed).violation, None, "seed {seed}");
     }
 }
 
@@ -125,7 +125,7 @@ fn long_service_returns_after_the_loss_of_a_majority() {
     let mut missed =
         vec![Wait, Recover, RecoverWithoutLoss, Restore, StartEmpty, RefuseOldReplicas];
     for seed in 1..=200 {
-        let outcome = run_disaster(seed, false);
+        let outcome = simulator(RunKind::Disaster).run(seed);
         assert_eq!(outcome.violation, None, "seed {seed}");
         missed.retain(|remedy| !outcome.remedies.contains(remedy));
         if missed.is_empty() {
@@ -139,7 +139,7 @@ fn long_service_returns_after_the_loss_of_a_majority() {
 #[ignore = "slow"]
 fn shrink_keeps_all_faults_of_a_passing_run() {
     // No run violates this invariant, so every part of the plan seems necessary.
-    let (items, all) = shrink(7, RunKind::Plain, "I99: nothing of the kind");
+    let (items, all) = simulator(RunKind::Plain).shrink(7, "I99: nothing of the kind");
     assert_eq!(items.len(), all);
 }
 
@@ -151,6 +151,6 @@ fn long_a_burst_costs_no_leadership_and_repeats_no_command() {
     // follower fetched records that were already waiting in its ring, and followers stayed
     // quiescent while a long record arrived.
     for seed in (1..20).chain([183, 129, 305_132_663_450]) {
-        assert_eq!(run_as(RunKind::Overload, seed, false).violation, None, "seed {seed}");
+        assert_eq!(simulator(RunKind::Overload).run(seed).violation, None, "seed {seed}");
     }
 }
