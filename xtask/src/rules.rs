@@ -31,8 +31,7 @@ const PROOF_PAGE: &str = "docs/internals/proof.md";
 /// their code, so each rule needs a mutation to show that a random run would notice a bug.
 const SIMULATED_GROUPS: [char; 3] = ['S', 'K', 'N'];
 
-/// Files that may cite rules. Elsewhere the same letters number clauses of the transport contract
-/// or rows of the fault catalogue.
+/// Files that may cite rules. Elsewhere the same letters number clauses of the transport contract.
 const CITING: [&str; 7] = [
     "consensus/src/",
     "tests/",

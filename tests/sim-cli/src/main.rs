@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_sim::simulator;
 use quorate_simulator::{
-    Coverage, CoveredBy, Focus, Outcome, Point, Remedy, Row, RunKind, parse_seeds,
+    Counts, Coverage, CoveredBy, Focus, Outcome, Point, Remedy, RunKind, Scenario, parse_seeds,
 };
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -64,7 +64,7 @@ struct Arguments {
     /// point in Quorate's code was never hit
     #[arg(long)]
     covered: bool,
-    /// Print the fault catalogue, with the coverage of each row
+    /// Print the fault catalogue, and what tests each entry
     #[arg(long)]
     catalogue: bool,
     /// Comma-separated subjects that every run must exercise
@@ -159,20 +159,20 @@ struct Plan {
 }
 
 fn catalogue() {
-    for row in Row::ALL {
-        let covered_by = match row.covered_by() {
+    for scenario in Scenario::ALL {
+        let covered_by = match scenario.covered_by() {
             CoveredBy::Simulated => "simulated".to_owned(),
             CoveredBy::Elsewhere(elsewhere) => elsewhere.to_owned(),
         };
-        println!("{:<70} {covered_by}", format!("{row:?} {}", row.what()));
+        println!("{scenario:?}: {}\n    {covered_by}", scenario.description());
     }
 }
 
 /// Prints what the runs did not cover. Returns true if they covered everything.
 fn is_covered(sum: &Sum) -> bool {
-    let rows = sum.coverage.missed();
-    for row in &rows {
-        println!("MISSED: {row:?} {}", row.what());
+    let scenarios = sum.coverage.missed();
+    for scenario in &scenarios {
+        println!("MISSED: {scenario:?} ({})", scenario.description());
     }
     let points = Point::ALL.iter().zip(sum.buggify).filter(|(_, hits)| *hits == 0);
     let points: Vec<_> = points.map(|(point, _)| point).collect();
@@ -188,7 +188,7 @@ fn is_covered(sum: &Sum) -> bool {
     for remedy in &remedies {
         println!("MISSED: {remedy:?}");
     }
-    rows.is_empty() && points.is_empty() && remedies.is_empty() && sum.store_commands > 0
+    scenarios.is_empty() && points.is_empty() && remedies.is_empty() && sum.store_commands > 0
 }
 
 fn print_steps(seed: u64, run_kind: RunKind) -> Result<bool> {
@@ -377,18 +377,19 @@ fn cpu_seconds() -> f64 {
 fn report(sum: &Sum, elapsed: Duration, cpu: f64) {
     let seconds = elapsed.as_secs_f64().max(0.001);
     let cpu = cpu.max(0.001);
-    println!("\n{:<70} {:>10} {:>10}", "fault", "injected", "observed");
+    println!("\n{:<30} {:>10} {:>10}", "fault", "injected", "observed");
 
-    let simulated = Row::ALL.iter().filter(|row| row.covered_by() == CoveredBy::Simulated);
+    let simulated =
+        Scenario::ALL.iter().filter(|scenario| scenario.covered_by() == CoveredBy::Simulated);
     let mut injected_all = 0;
-    for row in simulated {
-        let (injected, observed) = sum.coverage.of(*row);
+    for scenario in simulated {
+        let Counts { injected, observed } = sum.coverage.of(*scenario);
         injected_all += injected;
-        println!("{:<70} {injected:>10} {observed:>10}", format!("{row:?} {}", row.what()));
+        println!("{:<30} {injected:>10} {observed:>10}", format!("{scenario:?}"));
     }
-    println!("\n{:<70} {:>10}", "fault injection point", "times");
+    println!("\n{:<30} {:>10}", "fault injection point", "times");
     for (point, hits) in Point::ALL.iter().zip(sum.buggify) {
-        println!("{:<70} {hits:>10}", format!("{point:?}"));
+        println!("{:<30} {hits:>10}", format!("{point:?}"));
     }
     let mut kinds: BTreeMap<&str, u64> = BTreeMap::new();
     for (_, what) in &sum.failures {

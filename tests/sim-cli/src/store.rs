@@ -97,9 +97,9 @@ impl Requests for KeyValueStore {
     fn command(&self, random: u64) -> Vec<u8> {
         let random = &mut Random::new(random);
         let mut out = draw_address(random);
-        if random.chance(100_000) {
+        if random.percent(10) {
             draw_transaction(random, &mut out);
-        } else if random.chance(200_000) {
+        } else if random.percent(20) {
             draw_script(random, &mut out);
         } else {
             draw_write(random, &mut out);
@@ -118,7 +118,7 @@ impl Requests for KeyValueStore {
 /// Draws a command header, which sometimes selects a database other than 0.
 fn draw_address(random: &mut Random) -> BytesMut {
     let mut out = BytesMut::new();
-    if random.chance(150_000) {
+    if random.percent(15) {
         Command::Select { database: random.pick(&[1, 2]) }.encode(&mut out);
     }
     out
@@ -144,7 +144,7 @@ fn draw_operation(random: &mut Random, templates: &[&'static str], out: &mut Byt
 fn draw_script(random: &mut Random, out: &mut BytesMut) {
     let mut commands = PackedItems::default();
     (0..3).for_each(|_| commands.push(|out| draw_write(random, out)));
-    let is_read_only = random.chance(200_000);
+    let is_read_only = random.percent(20);
     let arguments = commands.items();
     let script = Script {
         sha: b"",
@@ -205,7 +205,7 @@ fn draw_write(random: &mut Random, out: &mut BytesMut) {
         Command::DiskLimit(limit),
         Command::Subscribed {
             replica: 1,
-            is_reset: random.chance(500_000),
+            is_reset: random.percent(50),
             counts: Items::Args(names.args()),
         },
     ];
@@ -213,7 +213,7 @@ fn draw_write(random: &mut Random, out: &mut BytesMut) {
 }
 
 fn draw_read(random: &mut Random, out: &mut BytesMut) {
-    if random.chance(900_000) {
+    if random.percent(90) {
         return draw_operation(random, &READS, out);
     }
     let keys = draw_keys(random);
@@ -224,13 +224,13 @@ fn draw_read(random: &mut Random, out: &mut BytesMut) {
 /// Draws a transaction. Half of them require that a key is absent, and so some abort.
 fn draw_transaction(random: &mut Random, out: &mut BytesMut) {
     let mut watches = PackedItems::default();
-    if random.chance(500_000) {
+    if random.percent(50) {
         watches.push_watch(0, random.pick(&KEYS), 0);
     }
     let mut commands = PackedItems::default();
     commands.push(|out| draw_write(random, out));
     commands.push(|out| draw_read(random, out));
-    if random.chance(200_000) {
+    if random.percent(20) {
         commands.push(|out| Command::Select { database: 1 }.encode(out));
     }
     commands.push(|out| draw_write(random, out));

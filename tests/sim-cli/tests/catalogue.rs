@@ -1,7 +1,7 @@
 //! Checks that every test and mutation listed in the fault catalogue exists.
 #![allow(clippy::disallowed_methods, reason = "reads the sources, outside of any run")]
 
-use quorate_simulator::{CoveredBy, Row};
+use quorate_simulator::{CoveredBy, Scenario};
 use std::path::Path;
 
 /// The parts of a text between backquotes.
@@ -31,12 +31,12 @@ fn tests_and_mutations_of_the_catalogue_exist() {
     let known = known_mutations(&root);
     let mut named = 0;
     let mut files = 0;
-    for row in Row::ALL {
-        let CoveredBy::Elsewhere(text) = row.covered_by() else { continue };
+    for scenario in Scenario::ALL {
+        let CoveredBy::Elsewhere(text) = scenario.covered_by() else { continue };
         for mutation in mutations(text) {
             named += 1;
             let is_known = known.iter().any(|known| known == mutation);
-            assert!(is_known, "{row:?}: no mutation {mutation}");
+            assert!(is_known, "{scenario:?}: no mutation {mutation}");
         }
         let mut source = String::new();
         let is_code =
@@ -51,10 +51,10 @@ fn tests_and_mutations_of_the_catalogue_exist() {
             if !path.is_empty() {
                 files += 1;
                 let read = std::fs::read_to_string(root.join(path));
-                source = read.unwrap_or_else(|error| panic!("{row:?}: {path}: {error}"));
+                source = read.unwrap_or_else(|error| panic!("{scenario:?}: {path}: {error}"));
             }
             let there = |function| source.contains(&format!("fn {function}("));
-            assert!(function.is_none_or(there), "{row:?}: no function {piece}");
+            assert!(function.is_none_or(there), "{scenario:?}: no function {piece}");
         }
     }
     assert!(named > 5 && files > 10, "only {named} mutations and {files} files found");

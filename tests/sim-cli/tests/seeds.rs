@@ -4,7 +4,7 @@ use quorate_replica::AnyStateMachine;
 use quorate_rig::machines::Counter;
 use quorate_sim::simulator;
 use quorate_simulator::{
-    Application, Coverage, CoveredBy, Remedy, Requests, Row, RunKind, run_application,
+    Application, Coverage, CoveredBy, Remedy, Requests, RunKind, Scenario, run_application,
 };
 use std::sync::Arc;
 
@@ -91,8 +91,11 @@ fn long_fixed_seeds_pass_and_cover_most_faults() {
         coverage.add(&outcome.coverage);
     }
     assert!(committed > 5_000, "only {committed} slots were committed");
-    // The ten thousand seeds of `.ci/run sim` cover all rows.
-    let simulated = Row::ALL.iter().filter(|row| row.covered_by() == CoveredBy::Simulated).count();
+    // The ten thousand seeds of `.ci/run sim` cover all scenarios.
+    let simulated = Scenario::ALL
+        .iter()
+        .filter(|scenario| scenario.covered_by() == CoveredBy::Simulated)
+        .count();
     let missed = coverage.missed();
     assert!(missed.len() * 5 < simulated, "missed {missed:?} of {simulated}");
 }

@@ -1,6 +1,6 @@
 //! Checks invariants against the replicas' state and the contents of their disks.
 //!
-//! The invariants are numbered as in the reliability catalogue:
+//! The invariants are numbered as in `docs/internals/spec/invariants.md`:
 //!
 //! - I1: each slot has one value.
 //! - I2: a chosen value never changes.
@@ -259,7 +259,8 @@ impl Checks {
                 verified => verified.map_err(|error| format!("I9: {error}"))?,
             };
             if checkpoint.id.digest == 0 {
-                // The marker of a position that was ahead of the log has no digest.
+                // If a durable state machine was ahead of the log, its marker checkpoint has no
+                // digest to compare.
                 continue;
             }
             let digest = *self.digests.entry(covered.0).or_insert(checkpoint.id.digest);

@@ -3,11 +3,12 @@
 //! effect.
 
 use crate::application::{Application, Requests};
+use crate::coverage::Counts;
 use crate::front_end::{Proposal, item};
 use crate::machine::{
     APPLICATION_KEY, Action, Command, LOCK_KEY, Ledger, answer_from, decode_answer, key_name,
 };
-use crate::random::{Random, mix};
+use crate::random::{Probability, Random, mix, per_mille, percent};
 use crate::service::Epochs;
 use crate::shape::Shape;
 use bytes::{Buf, Bytes, BytesMut};
@@ -29,10 +30,10 @@ const FRESH_KEY: u8 = 250;
 /// The liveness key in a cluster that has replaced another. Its history starts without a value.
 const SUCCESSOR_KEY: u8 = 254;
 
-/// Share of the application's queries among the requests of its clients, per million.
-const APPLICATION_QUERIES_PPM: u64 = 250_000;
-/// Share of the application's commands among the other commands, per million.
-const APPLICATION_COMMANDS_PPM: u64 = 800_000;
+/// Share of the application's queries among the requests of its clients.
+const APPLICATION_QUERIES_CHANCE: Probability = percent(25);
+/// Share of the application's commands among the other commands.
+const APPLICATION_COMMANDS_CHANCE: Probability = percent(80);
 
 /// A client of one replica.
 #[derive(Debug)]
@@ -128,12 +129,12 @@ pub(crate) struct Clients {
     pub(crate) expired: Vec<(u32, u64)>,
     /// Number of writes with an unknown outcome, by key.
     unknown_of_key: BTreeMap<u8, u32>,
-    /// Linearizable reads sent to deposed leaders and to replicas that are behind: sent, and
-    /// completed.
-    pub(crate) deposed_reads: (u64, u64),
-    pub(crate) behind_reads: (u64, u64),
+    /// Linearizable reads sent to deposed leaders and to replicas that are behind. A read counts as
+    /// observed when it completes.
+    pub(crate) deposed_reads: Counts,
+    pub(crate) behind_reads: Counts,
     /// The same for leaders with a lease.
-    pub(crate) leased_reads: (u64, u64),
+    pub(crate) leased_reads: Counts,
     pub(crate) epochs: Epochs,
     pub(crate) limits: crate::limits::LimitChanges,
     /// The last random requests that should go through their replica's front end instead of the
@@ -249,12 +250,12 @@ impl Clients {
         if shape.is_unequal {
             self.limits.step(handle, shape, random);
         }
-        if random.chance(5_000) {
+        if random.chance(per_mille(5)) {
             return self.send_invalid(client, handle, random);
         }
 
         if let Some(requests) = &self.application_requests
-            && random.chance(APPLICATION_QUERIES_PPM)
+            && random.chance(APPLICATION_QUERIES_CHANCE)
         {
             let mut query = vec![APPLICATION_KEY];
             query.extend(requests.query(random.word()));
@@ -264,9 +265,9 @@ impl Clients {
 
         // Half of the clients only read, since a client blocks until its write completes.
         let reader = shape.lease_storms && client.is_multiple_of(2);
-        if random.chance(shape.reads_ppm) || reader {
+        if random.chance(shape.read_chance) || reader {
             let key = self.draw_key(shape, random);
-            let stale = random.chance(shape.stale_ppm);
+            let stale = random.chance(shape.stale_read_chance);
             let consistency = if stale { Consistency::Stale } else { Consistency::Linearizable };
             let what = Request::Read { key, stale };
             // Rule R16: the same checks apply to a read from a view.
@@ -278,17 +279,17 @@ impl Clients {
             }
             if let Some(in_flight) = self.all[client].in_flight.as_mut().filter(|_| !stale) {
                 in_flight.at = at;
-                self.deposed_reads.0 += u64::from(at.deposed);
-                self.behind_reads.0 += u64::from(at.behind);
-                self.leased_reads.0 += u64::from(at.leased);
+                self.deposed_reads.injected += u64::from(at.deposed);
+                self.behind_reads.injected += u64::from(at.behind);
+                self.leased_reads.injected += u64::from(at.leased);
             }
         } else {
-            let count = if random.chance(150_000) { random.between(2, 4) } else { 1 };
+            let count = if random.percent(15) { random.between(2, 4) } else { 1 };
             let mut commands: Vec<_> =
                 (0..count).map(|_| self.draw(shape, random, count)).collect();
             if let [Command { action: Action::Set(value), .. }] = &mut commands[..]
                 && shape.is_unequal
-                && random.chance(300_000)
+                && random.percent(30)
             {
                 let length = random.below(handle.command_bytes_max() as u64) as usize;
                 value.resize(length.max(value.len()), b'.');
@@ -415,7 +416,7 @@ impl Clients {
     pub(crate) fn draw(&mut self, shape: &Shape, random: &mut Random, parts: u64) -> Command {
         let number = self.next_number();
         if let Some(requests) = &self.application_requests
-            && random.chance(APPLICATION_COMMANDS_PPM)
+            && random.chance(APPLICATION_COMMANDS_CHANCE)
         {
             let command = requests.command(random.word());
             if command.len() + 32 < shape.command_bytes_max / parts as usize {
@@ -427,7 +428,7 @@ impl Clients {
         let key = self.draw_key(shape, random);
         let room = shape.command_bytes_max as u64 / parts / 2 - 32;
         let mut value = format!("{number}:").into_bytes();
-        if random.chance(300_000) {
+        if random.percent(30) {
             let pad = random.below(room.saturating_sub(16)) as usize;
             value.extend(realistic(prng::mix(number.into()), pad, &self.own_records));
         }
@@ -524,9 +525,9 @@ impl Clients {
     ) {
         let name = self.all[index].name;
         let InFlight { call, what, at, .. } = in_flight;
-        self.deposed_reads.1 += u64::from(at.deposed);
-        self.behind_reads.1 += u64::from(at.behind && outcome.is_ok());
-        self.leased_reads.1 += u64::from(at.leased && outcome.is_ok());
+        self.deposed_reads.observed += u64::from(at.deposed);
+        self.behind_reads.observed += u64::from(at.behind && outcome.is_ok());
+        self.leased_reads.observed += u64::from(at.leased && outcome.is_ok());
 
         match (outcome, what) {
             (Ok(_), Request::Invalid) => self.fail("an invalid request succeeded".into()),

@@ -4,10 +4,11 @@
 //! `tests/sim-redis` runs the server on top of it. That simulator is a separate crate because every
 //! user of `quorate-test` has to compile this crate.
 
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::focus::Focus;
 use crate::medium::Survival;
-use crate::plan::{Fault, Item, Partition, Victim};
+use crate::plan::{Fault, Partition, PlannedFault, Victim};
+use crate::random::Probability;
 use crate::shape::{MS, Shape};
 use crate::world::{World, WorldEvent};
 use quorate_pmem_log::{Profile, StorageBackend};
@@ -66,7 +67,7 @@ impl Cluster {
 
         // Disable everything that depends on the simulator's own state machine.
         shape.clients = 0;
-        shape.slow_tasks_ppm = 0;
+        shape.slow_task_chance = Probability::NEVER;
         shape.is_service = false;
         shape.is_unequal = false;
         shape.has_upgrades = false;
@@ -109,7 +110,7 @@ impl Cluster {
         let world = &mut self.0;
         let node = Victim::Node(node);
         let nanos = duration.as_nanos() as u64;
-        let partition = |shape| Fault::Partition { row: Row::F02, shape };
+        let partition = |shape| Fault::Partition { scenario: Scenario::LeaderIsolated, shape };
         let fault = match outage {
             Outage::Crash => Fault::Crash { node, survival: Survival::Subset },
             Outage::CutOff => partition(Partition::Isolate { node, sends: true, receives: true }),
@@ -119,7 +120,7 @@ impl Cluster {
         };
 
         let index = world.plan.len();
-        world.plan.push(Item { at: world.now, until: world.now + nanos, fault });
+        world.plan.push(PlannedFault { at: world.now, until: world.now + nanos, fault });
         world.hit.push(None);
         world.ended.push(false);
         world.leader_before.push(None);

@@ -3,7 +3,7 @@
 //! clocks, a reset must bring it back.
 
 use crate::budget::{index_of, is_majority};
-use crate::random::Random;
+use crate::random::{Random, Stream};
 use crate::run::{is_member, leader, served};
 use crate::shape::MS;
 use crate::world::World;
@@ -70,20 +70,31 @@ impl World {
     }
 }
 
+/// How the wall clocks are set before the lock is taken.
+#[derive(Clone, Copy)]
+enum ClockJump {
+    AllBack,
+    LeaderForward,
+    None,
+}
+
 /// Takes a lock at a healed replica, and checks that it expires. In a third of the runs, replicated
 /// time is far ahead of all clocks, and in another third the leader's clock is wrong. In half of
 /// all runs, time is reset while the lock is held.
 pub(crate) fn check_lock(world: &mut World) {
     let node = served(world).into_iter().find(|node| is_member(world, *node));
     let Some(node) = node else { return };
-    match Random::split(world.hash, 17).below(3) {
-        0 => (0..world.shape.nodes).for_each(|node| world.set_clock(node, -JUMP_MS)),
-        1 => {
+    let jumps = [ClockJump::AllBack, ClockJump::LeaderForward, ClockJump::None];
+    match Random::split(world.hash, Stream::ClockJump).pick(&jumps) {
+        ClockJump::AllBack => {
+            (0..world.shape.nodes).for_each(|node| world.set_clock(node, -JUMP_MS))
+        }
+        ClockJump::LeaderForward => {
             if let Some((_, leader)) = leader(world) {
                 world.set_clock(leader, JUMP_MS);
             }
         }
-        _ => {}
+        ClockJump::None => {}
     }
 
     let client = world.clients.add(node);
@@ -107,7 +118,7 @@ pub(crate) fn check_lock(world: &mut World) {
         }
     }
 
-    if Random::split(world.hash, 18).below(2) == 0 {
+    if Random::split(world.hash, Stream::TimeReset).percent(50) {
         check_reset(world, node);
     }
 

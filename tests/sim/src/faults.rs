@@ -1,9 +1,9 @@
 //! Injects each kind of fault, and heals it again.
 
 use crate::budget::node_id;
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::medium::Survival;
-use crate::plan::{Fault, Item, Partition, Victim};
+use crate::plan::{Fault, Partition, PlannedFault, Victim};
 use crate::process::Process;
 use crate::service::StorageError;
 use crate::shape::MS;
@@ -36,7 +36,7 @@ impl World {
             // No new faults in the liveness phase.
             return;
         }
-        let Item { fault, until, .. } = self.plan[index].clone();
+        let PlannedFault { fault, until, .. } = self.plan[index].clone();
         self.committed_before[index] = self.checks.committed;
         self.log(|| format!("fault {index} begins: {fault:?}"));
 
@@ -45,32 +45,32 @@ impl World {
                 let Some(node) = self.resolve(node) else { return };
                 self.note_crash(node, survival);
                 if self.leader() == Some(node) {
-                    self.coverage.inject(Row::F27);
+                    self.coverage.inject(Scenario::LeaderCrash);
                 }
                 self.crash(node, survival);
                 self.hit[index] = Some(node);
             }
             Fault::CrashWithin { node, operations } => {
-                self.coverage.inject(Row::F39);
+                self.coverage.inject(Scenario::CrashBeforeSync);
                 self.replicas[node].planned_crash = Some((Survival::Subset, until));
                 self.replicas[node].medium.control().kill_after(operations);
             }
             Fault::CrashAll { survival } => {
-                self.coverage.inject(Row::F30);
+                self.coverage.inject(Scenario::ClusterCrash);
                 for node in 0..self.shape.nodes {
                     self.note_crash(node, survival);
                     self.crash(node, survival);
                     let at = until + self.random.below(100 * MS);
                     self.schedule(at, WorldEvent::Restart(node));
                 }
-                self.coverage.observe(Row::F30);
+                self.coverage.observe(Scenario::ClusterCrash);
             }
             Fault::Wipe { node }
             | Fault::Corruption { node, .. }
             | Fault::CorruptFile { node, .. }
                 if !self.may_lose(node) => {}
             Fault::Wipe { node } => {
-                self.coverage.inject(Row::F58);
+                self.coverage.inject(Scenario::DiskReplaced);
                 self.wipe(node);
             }
             Fault::Corruption { node, kind } => {
@@ -86,7 +86,7 @@ impl World {
                     }
                 }
                 if self.hit[index].is_some() {
-                    self.coverage.inject(Row::F48);
+                    self.coverage.inject(Scenario::MinorityCorruption);
                 }
             }
             Fault::Disaster { harms } => self.strike(&harms),
@@ -94,28 +94,28 @@ impl World {
             Fault::CorruptFile { node, kind, stop } => self.corrupt_file(node, kind, stop),
             Fault::CorruptEach => {
                 if self.corrupt_all_logs() {
-                    self.coverage.inject(Row::F124);
+                    self.coverage.inject(Scenario::AllLogsCorrupt);
                 }
             }
             Fault::CrashRecovering { node, operations, times } => {
-                self.coverage.inject(Row::F62);
+                self.coverage.inject(Scenario::CrashDuringRecovery);
                 self.note_crash(node, Survival::Subset);
                 self.crash(node, Survival::Subset);
                 self.replicas[node].recovery_crashes = Some((operations, times));
             }
             Fault::Gone { node } => {
-                self.coverage.inject(Row::F113);
+                self.coverage.inject(Scenario::ReplicaStaysOffline);
                 self.crash(node, Survival::Everything);
             }
             Fault::FailOnCommit { .. } => self.fail_on_commit = Some(index),
             Fault::ResetNic { .. } => self.reset_on_commit = Some(index),
             Fault::FailOnChange { .. } => self.operator.fail_on_change = Some(index),
             Fault::Refuse { node, kind } => {
-                self.coverage.inject(Row::F08);
+                self.coverage.inject(Scenario::MessageRejected);
                 self.with_net(|net| net.refuse_once(node, kind));
             }
             Fault::Fence { from, to } => {
-                self.coverage.inject(Row::F95);
+                self.coverage.inject(Scenario::SpuriousRevocation);
                 self.with_net(|net| net.fence(from, to, true));
             }
             Fault::Constrain { node, others } => {
@@ -123,33 +123,33 @@ impl World {
                     .subject()
                     .is_some_and(|subject| subject.core.commit_slot().0 < self.checks.committed);
                 if behind {
-                    self.coverage.inject(Row::F20);
+                    self.coverage.inject(Scenario::LaggingStarCenter);
                     self.hit[index] = Some(node);
                 }
                 for (from, to) in others {
-                    self.with_net(|net| net.block(from, to, 20 * MS, Row::F19));
+                    self.with_net(|net| net.block(from, to, 20 * MS, Scenario::StarPartition));
                 }
             }
             Fault::StorageError { node, operations } => {
-                self.coverage.inject(Row::F54);
+                self.coverage.inject(Scenario::StorageError);
                 self.replicas[node].medium.control().fail_after(operations);
             }
             Fault::StateMachineError { node, calls } => {
-                self.coverage.inject(Row::F125);
+                self.coverage.inject(Scenario::StateMachineStorageError);
                 let mut error = self.replicas[node].storage_error.lock();
                 if *error == StorageError::None {
                     *error = StorageError::After(calls);
                 }
             }
             Fault::ReadError { node } => {
-                self.coverage.inject(Row::F52);
+                self.coverage.inject(Scenario::ReadError);
                 self.replicas[node].medium.control().fail_next_read();
             }
             Fault::Pause { node, stale } => {
                 let Some(node) = self.resolve(node) else { return };
-                self.coverage.inject(Row::F31);
+                self.coverage.inject(Scenario::Pause);
                 if stale && self.replicas[node].process.is_some() {
-                    self.coverage.inject(Row::F32);
+                    self.coverage.inject(Scenario::PauseWithStaleClock);
                     let clock = self.replicas[node].clock(self.now, self.shape.rates[node]);
                     self.replicas[node].stale_clock = Some(clock);
                 }
@@ -158,11 +158,11 @@ impl World {
                 self.hit[index] = Some(node);
             }
             Fault::Slow { node, factor } => {
-                self.coverage.inject(Row::F34);
+                self.coverage.inject(Scenario::SlowReplica);
                 self.replicas[node].slow = factor;
             }
-            Fault::Partition { row, shape } => {
-                self.coverage.inject(row);
+            Fault::Partition { scenario, shape } => {
+                self.coverage.inject(scenario);
                 let node = match &shape {
                     Partition::Isolate { node, .. } => self.resolve(*node),
                     Partition::Blocked(_) => None,
@@ -172,44 +172,48 @@ impl World {
                 let notice = self.random.pick(&[20 * MS, 200 * MS, 2_000 * MS]);
                 let notice = if self.shape.lease_storms { MS } else { notice };
                 for (from, to) in self.blocked_by(&shape, node) {
-                    self.with_net(|net| net.block(from, to, notice, row));
+                    self.with_net(|net| net.block(from, to, notice, scenario));
                 }
             }
-            Fault::Clog { pairs, row } => {
-                self.coverage.inject(row);
+            Fault::Clog { pairs, scenario } => {
+                self.coverage.inject(scenario);
                 for (from, to) in pairs {
-                    self.with_net(|net| net.block(from, to, 60_000 * MS, row));
+                    self.with_net(|net| net.block(from, to, 60_000 * MS, scenario));
                 }
             }
             Fault::Flap { period, .. } => {
-                self.coverage.inject(Row::F24);
+                self.coverage.inject(Scenario::FlappingLink);
                 self.schedule(self.now, WorldEvent::Flap(index, false));
                 self.schedule(self.now + period, WorldEvent::Flap(index, true));
             }
             Fault::Delay { a, b, extra } => {
-                self.coverage.inject(Row::F11);
+                self.coverage.inject(Scenario::SlowLink);
                 self.with_net(|net| net.delay(a, b, extra));
             }
             Fault::Break { a, b, channel } => {
-                self.coverage.inject(Row::F06);
+                self.coverage.inject(Scenario::PacketLoss);
                 self.with_net(|net| net.fail(a, b, channel));
             }
             Fault::Stall { node, extra } => {
                 let Some(node) = self.resolve(node) else { return };
-                self.coverage.inject(Row::F55);
+                self.coverage.inject(Scenario::DiskStall);
                 self.replicas[node].stall = extra;
                 self.hit[index] = Some(node);
             }
             Fault::SyncError { node } => {
-                self.coverage.inject(Row::F45);
+                self.coverage.inject(Scenario::SyncError);
                 self.replicas[node].medium.control().fail_next_sync();
             }
             Fault::Full { node } => {
-                self.coverage.inject(Row::F46);
+                self.coverage.inject(Scenario::DiskFull);
                 self.replicas[node].medium.control().set_full(true);
             }
             Fault::Clock { node, milliseconds } => {
-                self.coverage.inject(if milliseconds < 0 { Row::F36 } else { Row::F35 });
+                self.coverage.inject(if milliseconds < 0 {
+                    Scenario::ClockJumpBack
+                } else {
+                    Scenario::ClockJumpForward
+                });
                 self.set_clock(node, milliseconds);
                 // An operator may do this at any time, even needlessly or during other faults.
                 self.reset_time();
@@ -218,32 +222,36 @@ impl World {
     }
 
     fn note_crash(&mut self, node: usize, survival: Survival) {
-        let row = match survival {
-            Survival::Everything => Row::F29,
-            Survival::Nothing => Row::F40,
-            Survival::Subset if self.shape.profile.kind == StorageBackend::Emulated => Row::F60,
-            Survival::Lines if self.shape.profile.kind == StorageBackend::Emulated => Row::F59,
-            Survival::Subset | Survival::Lines => Row::F41,
+        let scenario = match survival {
+            Survival::Everything => Scenario::ProcessCrash,
+            Survival::Nothing => Scenario::UnsyncedDataLost,
+            Survival::Subset if self.shape.profile.kind == StorageBackend::Emulated => {
+                Scenario::TornPmemWrite
+            }
+            Survival::Lines if self.shape.profile.kind == StorageBackend::Emulated => {
+                Scenario::CacheLinesLost
+            }
+            Survival::Subset | Survival::Lines => Scenario::UnsyncedDataPartlyLost,
         };
-        self.coverage.inject(row);
+        self.coverage.inject(scenario);
         let replica = &mut self.replicas[node];
         replica.crashes += 1;
-        replica.crash_rows = vec![row];
+        replica.crash_scenarios = vec![scenario];
         if replica.crashes == 3 {
-            self.coverage.inject(Row::F33);
+            self.coverage.inject(Scenario::CrashLoop);
         }
     }
 
     /// Crashes or isolates the leader right after it learned that a slot is committed.
     pub(crate) fn fail_after_commit(&mut self, index: usize, node: usize) {
-        let Item { until, fault: Fault::FailOnCommit { partition_at }, .. } =
+        let PlannedFault { until, fault: Fault::FailOnCommit { partition_at }, .. } =
             self.plan[index].clone()
         else {
             return;
         };
         self.log(|| format!("fault {index}: replica {} fails after a commit", node + 1));
         self.fail_on_commit = None;
-        self.coverage.inject(Row::F27);
+        self.coverage.inject(Scenario::LeaderCrash);
         self.with_net(|net| net.drop_in_flight(node));
         if self.shape.profile.kind == StorageBackend::Memory {
             self.cut_off(node);
@@ -254,8 +262,12 @@ impl World {
             let at = until.min(self.now + 4 * self.shape.election_max);
             self.schedule(at.max(self.now + 1), WorldEvent::Restart(node));
         }
-        let partition = |item: &Item| {
-            item.at == partition_at && matches!(item.fault, Fault::Partition { row: Row::F05, .. })
+        let partition = |item: &PlannedFault| {
+            item.at == partition_at
+                && matches!(
+                    item.fault,
+                    Fault::Partition { scenario: Scenario::ReceiveOnlyReplica, .. }
+                )
         };
         if let Some(partition) = self.plan.iter().position(partition) {
             self.end(partition);
@@ -274,7 +286,7 @@ impl World {
             self.note_crash(node, Survival::Subset);
             self.crash(node, Survival::Subset);
         } else {
-            self.coverage.inject(Row::F02);
+            self.coverage.inject(Scenario::LeaderIsolated);
             self.cut_off(node);
         }
     }
@@ -291,8 +303,8 @@ impl World {
         for other in 0..self.shape.nodes {
             if new.contains(&node_id(other)) {
                 self.with_net(|net| {
-                    net.block(node, other, 20 * MS, Row::F22);
-                    net.block(other, node, 20 * MS, Row::F22);
+                    net.block(node, other, 20 * MS, Scenario::BridgePartition);
+                    net.block(other, node, 20 * MS, Scenario::BridgePartition);
                 });
             } else {
                 self.replicas[other].stall = BRIDGE_STALL_NANOS;
@@ -304,8 +316,8 @@ impl World {
     pub(crate) fn cut_off(&mut self, node: usize) {
         for other in (0..self.shape.nodes).filter(|other| *other != node) {
             self.with_net(|net| {
-                net.block(node, other, 20 * MS, Row::F02);
-                net.block(other, node, 20 * MS, Row::F02);
+                net.block(node, other, 20 * MS, Scenario::LeaderIsolated);
+                net.block(other, node, 20 * MS, Scenario::LeaderIsolated);
             });
         }
     }
@@ -335,7 +347,7 @@ impl World {
         if std::mem::replace(&mut self.ended[index], true) {
             return;
         }
-        let Item { fault, at, .. } = self.plan[index].clone();
+        let PlannedFault { fault, at, .. } = self.plan[index].clone();
 
         let hit = self.hit[index];
 
@@ -343,15 +355,15 @@ impl World {
         let progressed = self.checks.committed > self.committed_before[index];
 
         let survived = match &fault {
-            Fault::Delay { .. } => Some(Row::F11),
-            Fault::Slow { .. } => Some(Row::F34),
-            Fault::Clock { milliseconds, .. } if *milliseconds < 0 => Some(Row::F36),
-            Fault::Clock { .. } => Some(Row::F35),
-            Fault::Crash { .. } if hit.is_some() => Some(Row::F27),
+            Fault::Delay { .. } => Some(Scenario::SlowLink),
+            Fault::Slow { .. } => Some(Scenario::SlowReplica),
+            Fault::Clock { milliseconds, .. } if *milliseconds < 0 => Some(Scenario::ClockJumpBack),
+            Fault::Clock { .. } => Some(Scenario::ClockJumpForward),
+            Fault::Crash { .. } if hit.is_some() => Some(Scenario::LeaderCrash),
             _ => None,
         };
-        if let Some(row) = survived.filter(|_| progressed) {
-            self.coverage.observe(row);
+        if let Some(scenario) = survived.filter(|_| progressed) {
+            self.coverage.observe(scenario);
         }
 
         match fault {
@@ -369,11 +381,13 @@ impl World {
             Fault::CorruptMinority { .. } => {
                 (0..self.shape.nodes).for_each(|node| self.restart(node));
                 if hit.is_some() && progressed {
-                    self.coverage.observe(Row::F48);
+                    self.coverage.observe(Scenario::MinorityCorruption);
                 }
             }
             Fault::CrashRecovering { node, .. } => self.restart(node),
-            Fault::Gone { .. } if progressed => self.coverage.observe(Row::F113),
+            Fault::Gone { .. } if progressed => {
+                self.coverage.observe(Scenario::ReplicaStaysOffline)
+            }
             Fault::Gone { .. } | Fault::Refuse { .. } | Fault::RememberDisk { .. } => {}
             Fault::FailOnCommit { .. } | Fault::ResetNic { .. } => {
                 self.fail_on_commit.take_if(|armed| *armed == index);
@@ -402,7 +416,7 @@ impl World {
             }
             Fault::Constrain { node, others } => {
                 if hit.is_some() && self.leader() == Some(node) {
-                    self.coverage.observe(Row::F20);
+                    self.coverage.observe(Scenario::LaggingStarCenter);
                 }
                 for (from, to) in others {
                     self.unblock(from, to);
@@ -410,14 +424,14 @@ impl World {
             }
             Fault::StorageError { node, .. } => {
                 if self.replicas[node].medium.control().failed().change {
-                    self.coverage.observe(Row::F54);
+                    self.coverage.observe(Scenario::StorageError);
                 }
                 self.replace_failed_log(node);
             }
             Fault::StateMachineError { node, .. } => self.repair_storage(node),
             Fault::ReadError { node } => {
                 if self.replicas[node].medium.control().failed().read {
-                    self.coverage.observe(Row::F52);
+                    self.coverage.observe(Scenario::ReadError);
                 }
                 self.replace_failed_log(node);
             }
@@ -435,13 +449,13 @@ impl World {
                 let long = self.now - at >= 2 * self.shape.election_max;
                 let before = self.leader_before[index].filter(|leader| Some(*leader) != hit);
                 if before.is_some() && hit.is_some() && before == self.leader() && long {
-                    self.coverage.inject(Row::F25);
+                    self.coverage.inject(Scenario::IsolatedReplicaReturns);
                     let at = self.now + 2 * self.shape.election_max;
                     self.schedule(at, WorldEvent::CheckReturn(index));
                 }
             }
-            Fault::Clog { pairs, row } => {
-                self.coverage.observe(row);
+            Fault::Clog { pairs, scenario } => {
+                self.coverage.observe(scenario);
                 for (from, to) in pairs {
                     self.unblock(from, to);
                 }
@@ -451,7 +465,7 @@ impl World {
             Fault::Stall { .. } => {
                 if let Some(node) = hit {
                     self.replicas[node].stall = 0;
-                    self.coverage.observe(Row::F55);
+                    self.coverage.observe(Scenario::DiskStall);
                 }
             }
             Fault::SyncError { node } => self.replace_failed_log(node),
@@ -460,7 +474,7 @@ impl World {
                 if process.is_some_and(|process| {
                     matches!(process.node.status().problem, Some(Problem::LogFull { .. }))
                 }) {
-                    self.coverage.observe(Row::F46);
+                    self.coverage.observe(Scenario::DiskFull);
                 }
                 self.replicas[node].medium.control().set_full(false);
                 self.wake(node);
@@ -471,7 +485,7 @@ impl World {
     /// Some time after an isolated replica returned: checks that the leader is unchanged.
     pub(crate) fn check_return(&mut self, index: usize) {
         if self.leader_before[index].is_some() && self.leader_before[index] == self.leader() {
-            self.coverage.observe(Row::F25);
+            self.coverage.observe(Scenario::IsolatedReplicaReturns);
         }
     }
 
@@ -486,7 +500,7 @@ impl World {
     pub(crate) fn replace_failed_log(&mut self, node: usize) {
         if self.has_failed_log(node) {
             if self.replicas[node].medium.control().failed().sync {
-                self.coverage.observe(Row::F45);
+                self.coverage.observe(Scenario::SyncError);
             }
             self.crash(node, Survival::Subset);
             self.restart(node);
@@ -505,14 +519,15 @@ impl World {
     /// Resumes a paused process.
     pub(crate) fn resume(&mut self, node: usize) {
         if std::mem::replace(&mut self.replicas[node].paused, false) {
-            self.coverage.observe(Row::F31);
+            self.coverage.observe(Scenario::Pause);
             self.wake(node);
         }
     }
 
     /// Opens or blocks a flapping link.
     pub(crate) fn flap(&mut self, index: usize, open: bool) {
-        let Item { fault: Fault::Flap { a, b, period }, until, .. } = self.plan[index].clone()
+        let PlannedFault { fault: Fault::Flap { a, b, period }, until, .. } =
+            self.plan[index].clone()
         else {
             return;
         };
@@ -521,7 +536,7 @@ impl World {
             if open {
                 self.unblock(from, to);
             } else if !in_core {
-                self.with_net(|net| net.block(from, to, 20 * MS, Row::F24));
+                self.with_net(|net| net.block(from, to, 20 * MS, Scenario::FlappingLink));
             }
         }
         // The link must be open at the end.

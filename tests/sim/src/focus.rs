@@ -3,7 +3,8 @@
 //! A focus makes bugs in its subject more likely to show up. A correct replica still passes every
 //! focused run.
 
-use crate::plan::{CRASH_ALL, FAIL_ON_COMMIT, STORM};
+use crate::plan::FaultKind;
+use crate::random::{Probability, percent};
 use crate::shape::{MS, MembersShape, Shape};
 use quorate_pmem_log::{Profile, StorageBackend};
 
@@ -118,12 +119,15 @@ impl Focus {
         if self.transfers
             && let Some(members) = &mut shape.members
         {
-            *members =
-                MembersShape { step_mean: 20 * MS, transfers_ppm: 600_000, ..members.clone() };
+            *members = MembersShape {
+                step_mean: 20 * MS,
+                transfer_chance: percent(60),
+                ..members.clone()
+            };
         }
 
         if self.storms {
-            shape.kinds = vec![STORM];
+            shape.kinds = vec![FaultKind::LeaderStorm];
             shape.faults = shape.faults.max(4);
         }
         if self.absences
@@ -152,24 +156,24 @@ impl Focus {
         }
         if self.epochs {
             shape.is_service = true;
-            shape.kinds = vec![FAIL_ON_COMMIT];
+            shape.kinds = vec![FaultKind::FailOnCommit];
             shape.faults = 2;
             // Each client has one request in flight, and we need enough of them to last until the
             // faults begin.
             shape.clients = 8;
             shape.think_mean = 60 * MS;
-            shape.reads_ppm = 0;
+            shape.read_chance = Probability::NEVER;
             shape.requests_max = 1_200;
             (shape.window_slots_max, shape.window_bytes_max) = (1024, 1 << 20);
         }
         if self.storage {
             shape.is_service = true;
-            shape.kinds.push(CRASH_ALL);
+            shape.kinds.push(FaultKind::CrashAll);
         }
         if self.volatile {
             let kind = StorageBackend::Memory;
             shape.profile = Profile { kind, alignment: 8, sync_thread: false, zero_fill: false };
-            shape.kinds = vec![STORM];
+            shape.kinds = vec![FaultKind::LeaderStorm];
             shape.faults = shape.faults.max(4);
             // The commands must fill several segments, and no cache may keep them.
             shape.checkpoints_kept = 1;
@@ -178,7 +182,7 @@ impl Focus {
             shape.segment_bytes = 32 << 10;
             shape.command_bytes_max = 2048;
             shape.ring_bytes = 128 << 10;
-            shape.reads_ppm = 100_000;
+            shape.read_chance = percent(10);
             shape.think_mean = 10 * MS;
             shape.requests_max = 1_200;
         }
@@ -208,6 +212,9 @@ impl Focus {
         net.latency_mean = 50_000;
         net.notice_mean = MS;
         net.back_off_mean = 10 * MS;
-        (net.loss_ppm, net.corruption_ppm, net.duplicate_ppm, net.bursts) = (0, 0, 0, false);
+        net.loss_chance = Probability::NEVER;
+        net.corruption_chance = Probability::NEVER;
+        net.duplicate_chance = Probability::NEVER;
+        net.bursts = false;
     }
 }

@@ -33,7 +33,7 @@ impl World {
 
         let mut core: Vec<usize> = voters.iter().map(|voter| index_of(voter.node)).collect();
         for learner in deciders.first()?.learners.iter().map(|learner| index_of(learner.node)) {
-            if self.replicas[learner].subject().is_some() && random.chance(500_000) {
+            if self.replicas[learner].subject().is_some() && random.percent(50) {
                 core.push(learner);
             }
         }
@@ -107,7 +107,7 @@ impl World {
             let newest = self.checks.members.newest();
             let is_member = newest.is_some_and(|(_, current)| current.names(node_id(node)));
             if is_member && !self.replicas[node].medium.has_cluster() && !added.contains(&node) {
-                if self.random.chance(500_000) {
+                if self.random.percent(50) {
                     // Its configuration file is from when it was the first replica, before the
                     // cluster grew.
                     self.crash(node, Survival::Everything);
@@ -222,7 +222,7 @@ impl World {
         // A restart before or during the rebuild must neither clear the suspicion too early nor
         // prevent the repair.
         let is_durable = self.shape.profile.kind != StorageBackend::Memory;
-        let mut restart_in = (is_durable && random.chance(500_000)).then(|| random.below(4));
+        let mut restart_in = (is_durable && random.percent(50)).then(|| random.below(4));
         let mut asked = None;
         await_condition(self, |world| {
             if restart_in == Some(0) {

@@ -94,7 +94,7 @@ mod world;
 
 pub use application::{Application, Requests, attempt, serialize, show_bytes};
 pub use cluster::{Cluster, Machines, Outage};
-pub use coverage::{Coverage, CoveredBy, Row};
+pub use coverage::{Counts, Coverage, CoveredBy, Scenario};
 pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;
 pub use quorate_replica::AnyStateMachine;

@@ -5,7 +5,7 @@
 //! values are still in the logs. The usual checks then require that commits continue and that the
 //! replicas' states stay equal.
 
-use crate::random::Random;
+use crate::random::{Random, Stream};
 use crate::shape::{MS, Shape};
 use quorate_replica::{Failure, Handle, NodeOptions, Pending};
 use std::pin::Pin;
@@ -22,7 +22,7 @@ fn draw_limit(shape: &Shape, random: &mut Random) -> usize {
 
 /// Overrides the shape's settings with values drawn for this start of this replica.
 pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) {
-    let random = &mut Random::split(seed, 1);
+    let random = &mut Random::split(seed, Stream::ReplicaOptions);
     options.command_bytes_max = draw_limit(shape, random);
     options.unstable.batch_bytes_max = random.pick(&[64, 2048, COMMAND_BYTES_MAX]);
     options.ring_bytes = random.pick(&[2048, 6400, 128 << 10]);
@@ -37,12 +37,13 @@ pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) 
     // shortening the lease across a restart, because a restarted replica honours its earlier grants
     // by waiting for the currently configured duration.
     if shape.lease > 0 {
-        *random = Random::split(shape.slow_tasks_seed, options.internal.node.0.into());
+        let stream = Stream::Numbered(options.internal.node.0.into());
+        *random = Random::split(shape.slow_tasks_seed, stream);
     }
 
     // The other replicas' heartbeat interval is then longer than this replica's election timeout.
     // The checks derive their bounds from the shape, so no replica may be slower than the shape.
-    if shape.has_fast_network && shape.heartbeat == 25 * MS && random.chance(300_000) {
+    if shape.has_fast_network && shape.heartbeat == 25 * MS && random.percent(30) {
         options.heartbeat_interval = Duration::from_nanos(shape.heartbeat / 8);
         options.election_timeout_min = Duration::from_nanos(shape.election_min / 8);
         options.unstable.election_timeout_max = Some(Duration::from_nanos(shape.election_max / 8));
@@ -52,7 +53,7 @@ pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) 
 
 /// The segment size of a new log.
 pub(crate) fn draw_segment_bytes(seed: u64) -> u64 {
-    Random::split(seed, 2).pick(&[16 << 10, 16 << 10, 32 << 10, 256 << 10])
+    Random::split(seed, Stream::SegmentSize).pick(&[16 << 10, 16 << 10, 32 << 10, 256 << 10])
 }
 
 /// An operator who changes the limit, one change at a time.
@@ -69,7 +70,7 @@ impl LimitChanges {
     /// Sometimes begins a change at the replica of `handle`.
     pub(crate) fn step(&mut self, handle: &Handle, shape: &Shape, random: &mut Random) {
         self.poll();
-        if self.in_flight.is_none() && random.chance(30_000) {
+        if self.in_flight.is_none() && random.percent(3) {
             // The last digits identify the change.
             let bytes = draw_limit(shape, random) + random.below(100) as usize;
             self.in_flight = Some((bytes, handle.set_command_bytes_max(bytes)));

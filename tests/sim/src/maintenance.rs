@@ -10,9 +10,9 @@
 
 use crate::budget::{index_of, node_id};
 use crate::callbacks::{Callbacks, Latencies, hang_timeout, slow_nanos, write_gap_max};
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::medium::Survival;
-use crate::random::Random;
+use crate::random::{Random, Stream};
 use crate::run::{converge_once, leader, liveness_bound};
 use crate::shape::MS;
 use crate::world::{World, WorldEvent};
@@ -100,7 +100,7 @@ pub(crate) fn run(world: &mut World) {
     world.core.clone_from(&members);
 
     let mut maintenance = Maintenance {
-        random: Random::split(world.hash, 61),
+        random: Random::split(world.hash, Stream::Maintenance),
         acknowledged: (0, world.now),
         world,
         members,
@@ -133,7 +133,7 @@ impl Maintenance<'_> {
             // Free space lets a replica keep the log that a slow receiver will need (rule K5).
             replica.medium.control().report_free_bytes(1 << 30);
         }
-        self.world.coverage.inject(Row::F126);
+        self.world.coverage.inject(Scenario::SlowMaintenanceCallbacks);
         self.start_writers();
         let count = self.acknowledged.0 + 2 * self.members.len();
         self.wait("the first writes", |world| world.clients.acknowledged.len() >= count)?;
@@ -146,7 +146,7 @@ impl Maintenance<'_> {
         // Whatever the job has set off, such as a state comparison, must be harmless too.
         let end = self.world.now + slow_nanos(&self.world.shape);
         self.wait("the end", |world| world.now >= end)?;
-        self.world.coverage.observe(Row::F126);
+        self.world.coverage.observe(Scenario::SlowMaintenanceCallbacks);
 
         self.end_slowness();
         if self.victim.is_some() {
@@ -172,8 +172,8 @@ impl Maintenance<'_> {
                 self.members.iter().copied().filter(|node| *node != target).collect();
             for &other in &others {
                 self.world.with_net(|net| {
-                    net.block(target, other, MS, Row::F01);
-                    net.block(other, target, MS, Row::F01);
+                    net.block(target, other, MS, Scenario::ReplicaIsolated);
+                    net.block(other, target, MS, Scenario::ReplicaIsolated);
                 });
             }
             // The follower then has no vote at all under the current ballot.
@@ -287,7 +287,7 @@ impl Maintenance<'_> {
     /// Makes the receivers voters again, and checks that they have shared one snapshot (rule K17).
     fn rejoin(&mut self, change: impl Fn(usize) -> MemberChange) -> Checked {
         let faults = [SourceFault::Crash, SourceFault::Pause, SourceFault::Hang];
-        if self.random.chance(400_000) {
+        if self.random.percent(40) {
             self.planned_fault = Some(self.random.pick(&faults));
         }
         let ballot = self.ballot();
@@ -381,7 +381,7 @@ impl Maintenance<'_> {
         }
 
         self.world.log(|| format!("maintenance: {fault:?} at the source, replica {}", source + 1));
-        self.world.coverage.meet(Row::F127);
+        self.world.coverage.inject_and_observe(Scenario::SnapshotSourceFails);
         self.victim = Some(source);
         match fault {
             SourceFault::Crash => stop(self.world, source),

@@ -1,8 +1,8 @@
 //! A simulated disk. Synced data survives a crash, while any subset of the unsynced units may be
 //! lost. The simulator can also make operations fail and corrupt durable data.
 
-use crate::coverage::Row;
-use crate::random::Random;
+use crate::coverage::Scenario;
+use crate::random::{Random, percent};
 use parking_lot::{Mutex, MutexGuard};
 use quorate_pmem_log::{Area, Medium, Profile};
 use std::collections::BTreeMap;
@@ -40,8 +40,8 @@ struct ControlState {
     /// Number of changes before one fails.
     fails_after: Option<u64>,
     failed: Failed,
-    /// Row of the change during which the machine crashed.
-    crash_row: Option<Row>,
+    /// Scenario of the change during which the machine crashed.
+    crash_scenario: Option<Scenario>,
 }
 
 /// The failures that a process has run into.
@@ -114,9 +114,9 @@ impl Control {
         self.lock().failed
     }
 
-    /// Row of the change during which the machine crashed, if the catalogue has one.
-    pub(crate) fn crash_row(&self) -> Option<Row> {
-        self.lock().crash_row
+    /// Scenario of the change during which the machine crashed, if the catalogue has one.
+    pub(crate) fn crash_scenario(&self) -> Option<Scenario> {
+        self.lock().crash_scenario
     }
 
     /// Makes the next read fail.
@@ -151,9 +151,9 @@ impl Control {
             Some(0 | AT_A_NAME) if !state.dead => {
                 state.dead = true;
                 self.dead.store(true, Ordering::Relaxed);
-                state.crash_row = match change {
-                    Change::Name => Some(Row::F57),
-                    Change::Superblock => Some(Row::F42),
+                state.crash_scenario = match change {
+                    Change::Name => Some(Scenario::CrashDuringSegmentSwitch),
+                    Change::Superblock => Some(Scenario::CrashBetweenFiles),
                     Change::Log => None,
                 };
             }
@@ -251,9 +251,9 @@ impl SimMedium {
                 Survival::Everything => {}
                 Survival::Nothing => contents.revert_unsynced(self.unit(), |_| false),
                 Survival::Subset | Survival::Lines => {
-                    let parts = random.pick(&[100_000, 500_000, 900_000]);
+                    let kept = percent(random.pick(&[10, 50, 90]));
                     let lines = if survival == Survival::Lines { LINE } else { 0 };
-                    contents.revert_unsynced(self.unit().max(lines), |_| random.chance(parts));
+                    contents.revert_unsynced(self.unit().max(lines), |_| random.chance(kept));
                 }
             }
             areas.insert(name.clone(), Arc::new(Mutex::new(contents)));
@@ -287,7 +287,7 @@ impl SimMedium {
         if kind == Corruption::Superblock {
             let mut contents = areas.get(SUPERBLOCK)?.lock();
             let half = contents.seen.len() / 2;
-            let start = if random.chance(500_000) { half } else { 0 };
+            let start = if random.percent(50) { half } else { 0 };
             // The watermark is at the end of each half.
             let copy = &contents.seen[start..start + half / 2];
             let used = copy.iter().rposition(|byte| *byte != 0)?;
@@ -323,7 +323,7 @@ impl SimMedium {
         };
 
         // Corrupt the segment header only rarely, since it is one sector among many.
-        let first = if random.chance(100_000) { 0 } else { 512 };
+        let first = if random.percent(10) { 0 } else { 512 };
         let used = contents.used(end);
         if used <= first + 1024 {
             return None;
@@ -331,7 +331,7 @@ impl SimMedium {
 
         let mut sector = random.between(first, used - 513) / 512 * 512;
         let last = (used - 1) / 512 * 512;
-        if is_end_known && last + 512 <= end && random.chance(300_000) {
+        if is_end_known && last + 512 <= end && random.percent(30) {
             sector = last;
         }
         let at = sector as usize..sector as usize + 512;
@@ -379,10 +379,10 @@ impl SimMedium {
         let areas = self.areas.lock();
         let (name, segment) = areas.iter().rfind(|(name, _)| name.starts_with("segment-"))?;
         let mut superblock = areas.get(SUPERBLOCK)?.lock();
-        let spared = (is_end_known && random.chance(300_000)).then(|| random.pick(&WATERMARKS));
+        let spared = (is_end_known && random.percent(30)).then(|| random.pick(&WATERMARKS));
         for offset in WATERMARKS.into_iter().filter(|offset| Some(*offset) != spared) {
             if let Some(word) = Arc::make_mut(&mut superblock.seen).get_mut(offset..offset + 8) {
-                let garbage = if random.chance(500_000) { 0 } else { random.word() };
+                let garbage = if random.percent(50) { 0 } else { random.word() };
                 word.copy_from_slice(&garbage.to_le_bytes());
             }
         }
@@ -413,7 +413,7 @@ impl SimMedium {
         let any =
             |random: &mut Random| names.get(random.below(names.len() as u64) as usize).copied();
         // Favour the end of the log, the only part whose loss no later segment would reveal.
-        let name = if random.chance(600_000) { newest } else { any(random) }?.clone();
+        let name = if random.percent(60) { newest } else { any(random) }?.clone();
         let other = any(random)?.clone();
 
         let seen = Arc::clone(&areas[&name].lock().seen);

@@ -17,8 +17,8 @@ pub(crate) use noise::MESSAGE_KINDS;
 
 use granting::Gate;
 
-use crate::coverage::{Coverage, Row};
-use crate::random::{Random, mix};
+use crate::coverage::{Coverage, Scenario};
+use crate::random::{Probability, Random, mix};
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Incarnation, NodeId, Slot};
 use quorate_transport::region::RegionTable;
@@ -39,18 +39,18 @@ pub(crate) struct NetShape {
     pub(crate) byte_nanos: u64,
     /// Time for which a byte occupies its direction of a channel. Later operations wait for it.
     pub(crate) link_byte_nanos: u64,
-    /// Operations that break their channel, per million.
-    pub(crate) loss_ppm: u64,
+    /// Share of operations that break their channel.
+    pub(crate) loss_chance: Probability,
     /// Size of the pieces in which writes become visible, in any order. `None`: whole.
     pub(crate) tear_bytes: Option<usize>,
     /// Mean time until a piece becomes visible.
     pub(crate) landing_mean: u64,
     /// Whether losses also occur in bursts.
     pub(crate) bursts: bool,
-    /// Messages that arrive twice, per million.
-    pub(crate) duplicate_ppm: u64,
-    /// Messages that arrive corrupted, per million.
-    pub(crate) corruption_ppm: u64,
+    /// Share of messages that arrive twice.
+    pub(crate) duplicate_chance: Probability,
+    /// Share of messages that arrive corrupted.
+    pub(crate) corruption_chance: Probability,
     /// Whether writers receive completions, before or after their writes are visible.
     pub(crate) completions: bool,
     /// Whether writes of a failed channel may still become visible.
@@ -66,8 +66,8 @@ pub(crate) struct NetShape {
     /// Whether the transport supports grants for one connection epoch. Completions may then also be
     /// reported after a write is visible.
     pub(crate) for_epoch: bool,
-    /// How many requests for such a grant the transport rejects, per million.
-    pub(crate) lasting_ppm: u64,
+    /// Share of the requests for such a grant that the transport rejects.
+    pub(crate) grant_refusal_chance: Probability,
     /// Mean delay of the completions that are reported late.
     pub(crate) late_completion_mean: u64,
     /// Whether connections react to a partition as TCP connections do.
@@ -87,7 +87,7 @@ pub(crate) enum NetEvent {
     /// More pieces of a write become visible.
     Land { from: Node, to: Node, epoch: u64 },
     /// The channel fails.
-    Break { a: Node, b: Node, channel: u8, row: Row, epoch: u64 },
+    Break { a: Node, b: Node, channel: u8, scenario: Scenario, epoch: u64 },
     /// `side` detects a failed channel.
     Down { side: Node, peer: Node, channel: u8, epoch: u64 },
     /// `side` detects the new epoch of the channel.
@@ -235,8 +235,8 @@ pub(crate) struct Net {
     fenced: Vec<u32>,
     /// For each direction: number of operations posted, and the highest one delivered.
     orders: Vec<(u64, u64)>,
-    /// Row of a corrupted message to which the receiver has not reacted yet.
-    corrupted: Vec<Option<Row>>,
+    /// Scenario of a corrupted message to which the receiver has not reacted yet.
+    corrupted: Vec<Option<Scenario>>,
     /// Message type that the control channels of each replica reject once.
     refused: Vec<Option<u8>>,
     /// Promised ballot and leader ballot of each replica, packed.
@@ -363,9 +363,9 @@ impl Net {
 
     /// Stops random losses, corruption and duplicates for the liveness phase.
     pub(crate) fn calm(&mut self) {
-        self.shape.loss_ppm = 0;
-        self.shape.duplicate_ppm = 0;
-        self.shape.corruption_ppm = 0;
+        self.shape.loss_chance = Probability::NEVER;
+        self.shape.duplicate_chance = Probability::NEVER;
+        self.shape.corruption_chance = Probability::NEVER;
         self.shape.bursts = false;
         self.refused.fill(None);
     }
@@ -386,7 +386,7 @@ impl Net {
             // A random number of the operations in flight still take effect.
             let waiting = self.channel(a, b, channel).directions[side].queue.len() as u64;
             if waiting > 0 && channel == 1 {
-                self.coverage.inject(Row::F92);
+                self.coverage.inject(Scenario::WritesInDoubt);
                 self.channel(a, b, channel).unknown = true;
             }
             let survivors = self.random.below(waiting + 1);
@@ -439,9 +439,17 @@ impl Net {
         self.due.push((self.now + wait, NetEvent::Connect { a, b, channel, epoch }));
     }
 
-    fn break_at(&mut self, at: u64, a: usize, b: usize, channel: usize, epoch: u64, row: Row) {
+    fn break_at(
+        &mut self,
+        at: u64,
+        a: usize,
+        b: usize,
+        channel: usize,
+        epoch: u64,
+        scenario: Scenario,
+    ) {
         let (a, b, channel) = (a.min(b) as Node, a.max(b) as Node, channel as u8);
-        self.due.push((at, NetEvent::Break { a, b, channel, row, epoch }));
+        self.due.push((at, NetEvent::Break { a, b, channel, scenario, epoch }));
     }
 
     /// Drops everything in flight from `from`, and fails its channels.
@@ -475,15 +483,15 @@ impl Net {
                     self.pump(from, to, 1);
                 }
             }
-            NetEvent::Break { a, b, channel, epoch, row } => {
+            NetEvent::Break { a, b, channel, epoch, scenario } => {
                 let a = id(a);
                 let b = id(b);
                 let channel = id(channel);
                 let blocked = self.is_blocked(a, b) || self.is_blocked(b, a);
                 let blocked = blocked || self.is_silent(a, b, channel);
-                let lost = matches!(row, Row::F06 | Row::F07);
+                let lost = matches!(scenario, Scenario::PacketLoss | Scenario::PacketLossBurst);
                 if self.channel(a, b, channel).epoch == epoch && (blocked || lost) {
-                    self.coverage.observe(row);
+                    self.coverage.observe(scenario);
                     self.fail(a, b, channel);
                 }
             }
@@ -532,13 +540,13 @@ impl Net {
         }
         if self.channel(side, peer, channel).believed[usize::from(side > peer)].is_some() {
             // Half-open connection: this side had not detected the end of the old epoch.
-            self.coverage.meet(Row::F17);
+            self.coverage.inject_and_observe(Scenario::HalfOpenConnection);
         }
         self.notify_down(side, peer, channel);
         let state = self.channel(side, peer, channel);
         state.believed[usize::from(side > peer)] = Some(epoch);
         if std::mem::take(&mut state.unknown) {
-            self.coverage.observe(Row::F92);
+            self.coverage.observe(Scenario::WritesInDoubt);
         }
         let state = self.channel(side, peer, channel);
         let incarnation = Incarnation(state.incarnation);
@@ -634,7 +642,7 @@ impl Net {
                     direction.taken += 1;
                     if gate == Gate::Refused || self.is_fenced(from, to) {
                         // A rejected write fails the channel.
-                        self.coverage.observe(Row::F95);
+                        self.coverage.observe(Scenario::SpuriousRevocation);
                         return self.fail(from, to, 1);
                     }
                     self.note_order(from, to, queued.order);
@@ -684,9 +692,9 @@ impl Net {
 
         let direction = &mut state.directions[side];
         if direction.queue.len() >= limit || direction.bytes + length > QUEUE_BYTES_MAX {
-            self.coverage.observe(Row::F13);
+            self.coverage.observe(Scenario::CloggedLink);
             if channel == 1 {
-                self.coverage.meet(Row::F93);
+                self.coverage.inject_and_observe(Scenario::SendQueueFull);
             }
             return Err(PostError::Full(id(to)));
         }
@@ -698,7 +706,7 @@ impl Net {
         {
             let before = direction.posted_at.replace(write.offset);
             if write.offset == 0 && before.is_some() {
-                self.coverage.inject(Row::F106);
+                self.coverage.inject(Scenario::RingWraparound);
             }
         }
 
@@ -713,8 +721,8 @@ impl Net {
         let direction = &mut self.channel(from, to, channel).directions[side];
         direction.newest_arrival = arrival;
         direction.queue.push_back(Queued { arrival, order, operation });
-        if let Some(row) = self.loses() {
-            self.break_at(arrival, from, to, channel, epoch, row);
+        if let Some(scenario) = self.loses() {
+            self.break_at(arrival, from, to, channel, epoch, scenario);
         }
 
         let from = from as Node;

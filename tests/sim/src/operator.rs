@@ -7,7 +7,7 @@
 //! that.
 
 use crate::budget::{index_of, node_id};
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::medium::Survival;
 use crate::process::Process;
 use crate::random::Random;
@@ -44,11 +44,11 @@ struct Target {
     with_slow_member: bool,
 }
 
-/// An injected row that is observed when its slot is decided.
+/// An injected scenario that is observed when its slot is decided.
 #[derive(Debug)]
 struct Open {
     slot: Slot,
-    row: Row,
+    scenario: Scenario,
     /// The leader that removed itself.
     removed: Option<usize>,
 }
@@ -96,9 +96,9 @@ impl Operator {
         self.in_flight = None;
     }
 
-    /// Counts `row` as observed when `slot` is decided.
-    pub(crate) fn await_decision(&mut self, slot: Slot, row: Row) {
-        self.open.push(Open { slot, row, removed: None });
+    /// Counts `scenario` as observed when `slot` is decided.
+    pub(crate) fn await_decision(&mut self, slot: Slot, scenario: Scenario) {
+        self.open.push(Open { slot, scenario, removed: None });
     }
 
     /// Records that a voter's disk was replaced by an empty one.
@@ -147,7 +147,7 @@ impl World {
 
         let wait = self.operator.random.exponential(shape.step_mean) + MS;
         self.schedule(self.now + wait, WorldEvent::Operate);
-        self.settle_rows();
+        self.settle_scenarios();
         if !self.take_answer() {
             return;
         }
@@ -157,14 +157,14 @@ impl World {
 
         self.cycle_removed();
         self.reconnect_members();
-        let in_flight = match self.operator.random.chance(shape.misdirected_ppm) {
+        let in_flight = match self.operator.random.chance(shape.misdirect_chance) {
             true => Some(self.operator.random.below(self.shape.nodes as u64) as usize),
             false => self.leader(),
         };
         let in_flight = in_flight.filter(|node| self.replicas[*node].process.is_some());
         let Some(node) = in_flight else { return };
 
-        if self.operator.random.chance(shape.transfers_ppm) {
+        if self.operator.random.chance(shape.transfer_chance) {
             self.request_transfer(node);
         } else {
             self.request_change(node, &shape);
@@ -180,7 +180,7 @@ impl World {
 
     fn request_transfer(&mut self, node: usize) {
         let random = &mut self.operator.random;
-        let to = match random.chance(500_000) {
+        let to = match random.percent(50) {
             true => None,
             false => Some(node_id(random.below(self.shape.nodes as u64) as usize)),
         };
@@ -214,7 +214,7 @@ impl World {
         let with_slow_member = dead.count() > 0 && slow;
         let early = step == Step::Hasty;
         if early {
-            self.coverage.inject(Row::F79);
+            self.coverage.inject(Scenario::PrematureVoter);
         }
 
         let Some(process) = &self.replicas[node].process else { return };
@@ -288,11 +288,11 @@ impl World {
             .collect();
 
         let leader = self.leader().map(node_id);
-        if self.shape.focus.bridges && self.operator.random.chance(700_000) {
+        if self.shape.focus.bridges && self.operator.random.percent(70) {
             step = if learners.len() > 1 { Step::AnySet } else { Step::Add };
         }
-        let prefers_dead = self.operator.random.chance(700_000);
-        if !dead.is_empty() && self.operator.random.chance(400_000) {
+        let prefers_dead = self.operator.random.percent(70);
+        if !dead.is_empty() && self.operator.random.percent(40) {
             step = if learners.is_empty() { Step::Remove } else { Step::Replace };
         }
 
@@ -364,7 +364,7 @@ impl World {
             self.stop(node);
         }
         let again = self.replicas[node].incarnation.is_some();
-        if again && self.operator.random.chance(500_000) && self.may_lose(node) {
+        if again && self.operator.random.percent(50) && self.may_lose(node) {
             self.wipe(node);
         }
         self.start_with_contacts(node, members);
@@ -471,8 +471,8 @@ impl World {
             || core.configurations().latest_slot() > core.commit_slot();
         if core.is_leader() && open {
             let slot = core.configurations().latest_slot();
-            self.coverage.inject(Row::F80);
-            self.operator.await_decision(slot, Row::F80);
+            self.coverage.inject(Scenario::CrashDuringMemberChange);
+            self.operator.await_decision(slot, Scenario::CrashDuringMemberChange);
         }
     }
 
@@ -510,7 +510,7 @@ impl World {
                         | ReconfigurationError::NotCaughtUp { .. }
                 );
                 if target.early && early {
-                    self.coverage.observe(Row::F79);
+                    self.coverage.observe(Scenario::PrematureVoter);
                 }
             }
             _ => {}
@@ -518,24 +518,24 @@ impl World {
         true
     }
 
-    /// Counts the rows that a proposed membership change exercises.
+    /// Counts the scenarios that a proposed membership change exercises.
     fn on_proposed(&mut self, leader: usize, slot: Slot, target: &Target) {
-        let mut rows = Vec::new();
+        let mut scenarios = Vec::new();
         if self.is_partitioned() {
-            rows.push((Row::F74, None));
+            scenarios.push((Scenario::MemberChangeInPartition, None));
         }
         if self.has_rival(leader) {
-            rows.push((Row::F75, None));
+            scenarios.push((Scenario::CompetingMemberChanges, None));
         }
         if !target.configuration.voters.iter().any(|member| index_of(member.node) == leader) {
-            rows.push((Row::F76, Some(leader)));
+            scenarios.push((Scenario::LeaderRemovesItself, Some(leader)));
         }
         if target.with_slow_member {
-            rows.push((Row::F77, None));
+            scenarios.push((Scenario::ReplacementWithSlowMember, None));
         }
-        for (row, removed) in rows {
-            self.coverage.inject(row);
-            self.operator.open.push(Open { slot, row, removed });
+        for (scenario, removed) in scenarios {
+            self.coverage.inject(scenario);
+            self.operator.open.push(Open { slot, scenario, removed });
         }
         let leads = self.replicas[leader].subject().is_some_and(|subject| subject.core.is_leader());
         // A fault that starts in the liveness phase would never end.
@@ -569,18 +569,20 @@ impl World {
         })
     }
 
-    /// Counts the rows whose slots are decided.
-    pub(crate) fn settle_rows(&mut self) {
+    /// Counts the scenarios whose slots are decided.
+    pub(crate) fn settle_scenarios(&mut self) {
         let settled = self.checks.members.newest_finalized().map_or(0, |(slot, _)| slot);
         let leader = self.leader();
         for open in std::mem::take(&mut self.operator.open) {
-            let over = match open.row {
-                Row::F76 => settled >= open.slot.0 && leader.is_some() && leader != open.removed,
-                Row::F77 => settled >= open.slot.0,
+            let over = match open.scenario {
+                Scenario::LeaderRemovesItself => {
+                    settled >= open.slot.0 && leader.is_some() && leader != open.removed
+                }
+                Scenario::ReplacementWithSlowMember => settled >= open.slot.0,
                 _ => self.checks.committed >= open.slot.0,
             };
             if over {
-                self.coverage.observe(open.row);
+                self.coverage.observe(open.scenario);
             } else {
                 self.operator.open.push(open);
             }
@@ -589,7 +591,7 @@ impl World {
             // The replica must learn its cluster without voting.
             let votes = self.replicas[node].subject().map(|subject| subject.core.votes());
             match votes {
-                Some(false) => self.coverage.observe(Row::F81),
+                Some(false) => self.coverage.observe(Scenario::EmptyDiskReusesNodeId),
                 Some(true) => {}
                 None => self.operator.replaced_voters.push(node),
             }
@@ -606,7 +608,7 @@ impl World {
             return;
         }
         let Some((ballot, _)) = crate::run::leader(self) else { return };
-        self.coverage.inject(Row::F78);
+        self.coverage.inject(Scenario::RemovedMemberCampaigns);
         let at = self.now + 2 * self.shape.election_max;
         self.schedule(at, WorldEvent::CheckLeader(ballot));
     }
@@ -620,15 +622,15 @@ impl World {
                 subject.core.role() == RoleName::Candidate && !settled.names(subject.member.node)
             };
             if self.replicas[node].subject().is_some_and(stands) {
-                self.coverage.meet(Row::F78);
+                self.coverage.inject_and_observe(Scenario::RemovedMemberCampaigns);
             }
         }
     }
 
-    /// Counts the row if the leader with `ballot` still leads some time later.
+    /// Counts the scenario if the leader with `ballot` still leads some time later.
     pub(crate) fn check_leader(&mut self, ballot: Ballot) {
         if crate::run::leader(self).is_some_and(|(still, _)| still == ballot) {
-            self.coverage.observe(Row::F78);
+            self.coverage.observe(Scenario::RemovedMemberCampaigns);
         }
     }
 }

@@ -10,7 +10,7 @@
 //! the "Overload" section of `docs/reference/limits.md`.
 
 use crate::machine::{Action, Command};
-use crate::random::Random;
+use crate::random::{Probability, Random, Stream};
 use crate::shape::{MS, Shape};
 use crate::world::{World, WorldEvent};
 use bytes::BytesMut;
@@ -22,8 +22,6 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-/// Random stream for the load.
-const STREAM: u64 = 27;
 /// The key that the burst writes. It is not part of the checked history.
 const BURST_KEY: u8 = 253;
 const BURST_AT: u64 = 1_500 * MS;
@@ -71,7 +69,7 @@ pub(crate) struct Burst {
 
 /// Gives `shape` limited rates and a burst.
 pub(crate) fn draw(seed: u64, shape: &mut Shape) {
-    let random = &mut Random::split(seed, STREAM);
+    let random = &mut Random::split(seed, Stream::Overload);
     // One part is slow, and each of the others may be.
     let slowest = random.pick(&[2_500, 2_500, 5_000, 8_000]);
     let mut rates = [slowest, 0, 0];
@@ -84,7 +82,7 @@ pub(crate) fn draw(seed: u64, shape: &mut Shape) {
     shape.load = LoadShape {
         disk_byte_nanos,
         apply_byte_nanos,
-        is_calm: random.chance(500_000),
+        is_calm: random.percent(50),
         burst_until,
         interval: value_bytes as u64 * slowest / random.pick(&[2, 4, 10]),
         value_bytes,
@@ -128,10 +126,10 @@ pub(crate) fn draw(seed: u64, shape: &mut Shape) {
 fn remove_faults(shape: &mut Shape) {
     shape.buggify.fill(0);
     shape.rates.fill(1_000_000);
-    shape.slow_tasks_ppm = 0;
-    shape.net.loss_ppm = 0;
-    shape.net.duplicate_ppm = 0;
-    shape.net.corruption_ppm = 0;
+    shape.slow_task_chance = Probability::NEVER;
+    shape.net.loss_chance = Probability::NEVER;
+    shape.net.duplicate_chance = Probability::NEVER;
+    shape.net.corruption_chance = Probability::NEVER;
     shape.net.bursts = false;
 }
 

@@ -2,7 +2,7 @@
 
 use crate::callbacks::{Callbacks, hang_timeout};
 use crate::checks::{Seen, Subject};
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::front_end::FrontEnd;
 use crate::medium::SimMedium;
 use crate::service::{LogFollower, Storage, StorageError};
@@ -96,8 +96,8 @@ pub(crate) struct Replica {
     /// If its log was corrupt at the last start: the newest vote sent before. The replica may vote
     /// only after it has repaired its log.
     pub(crate) corrupted: Option<(Ballot, Slot)>,
-    /// Rows of its last crash.
-    pub(crate) crash_rows: Vec<Row>,
+    /// The scenarios of its last crash. They count as observed at the next recovery.
+    pub(crate) crash_scenarios: Vec<Scenario>,
     /// Crashes during recovery: number of disk changes before each, and number of crashes left.
     pub(crate) recovery_crashes: Option<(u64, u32)>,
     /// Clock reading for its next turn, if it was paused right after it read the clock.
@@ -149,7 +149,7 @@ impl Replica {
             planned_crash: None,
             has_record: false,
             corrupted: None,
-            crash_rows: Vec::new(),
+            crash_scenarios: Vec::new(),
             recovery_crashes: None,
             stale_clock: None,
             behind: false,

@@ -6,7 +6,7 @@
 //! session expires, or have its session closed while in use. The first commands of a session may be
 //! delivered again after the session has ended.
 
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::machine::{Action, Command};
 use crate::random::Random;
 use crate::run::await_condition;
@@ -170,7 +170,7 @@ impl World {
         }
         let random = &mut remote.random;
         remote.next_request_at = self.now + random.exponential(self.shape.think_mean.max(TICK));
-        if !remote.in_flight.is_empty() && random.chance(shape.sleeps_ppm) {
+        if !remote.in_flight.is_empty() && random.chance(shape.sleep_chance) {
             // It continues when its session may have expired.
             remote.idle_until =
                 self.now + random.between(shape.idle_ms, 2 * shape.idle_ms).min(4_000) * MS;
@@ -180,7 +180,7 @@ impl World {
         for _ in 0..count {
             let random = &mut remote.random;
             let timeout = random.pick(&[30 * MS, self.shape.request_timeout, 10_000 * MS]);
-            let asked = if random.chance(self.shape.reads_ppm / 2) {
+            let asked = if random.chance(self.shape.read_chance.halved()) {
                 Asked::Read(self.clients.draw_key(&self.shape, random))
             } else {
                 Asked::Write(self.clients.draw(&self.shape, random, 1))
@@ -232,7 +232,7 @@ impl World {
         disconnect = disconnect.or_else(|| remote.state.poll_transmit(&mut out, now));
         if !out.is_empty() {
             self.write(index, &mut connection.requests, out.freeze(), shape, &mut remote.random);
-            if remote.random.chance(shape.breaks_ppm) {
+            if remote.random.chance(shape.break_chance) {
                 disconnect = Some(Disconnect::Next(Reason::Remote("reset".into())));
             }
         }
@@ -246,7 +246,7 @@ impl World {
         remote.abandoned.extend(remote.connection.take());
         for request in &mut remote.in_flight {
             request.is_retried = true;
-            self.coverage.inject(Row::F82);
+            self.coverage.inject(Scenario::RetriedCommand);
         }
     }
 
@@ -291,7 +291,7 @@ impl World {
         let first =
             bytes.split_to(random.below(4 * bytes.len() as u64).min(bytes.len() as u64) as usize);
         for piece in [first, bytes].into_iter().filter(|piece| !piece.is_empty()) {
-            let is_stalled = random.chance(shape.stalls_ppm);
+            let is_stalled = random.chance(shape.stall_chance);
             let mean = if is_stalled { 2 * shape.response_timeout } else { shape.latency_mean };
             let earliest = pipe.pieces.back().map_or(0, |(at, _)| *at);
             let at = earliest.max(self.now + 1 + random.exponential(mean));
@@ -385,13 +385,13 @@ impl World {
             remote.beginning.push(group.clone());
         }
         // A replica sends a group again after a change of the leader, perhaps in the same batch.
-        let is_copied = remote.random.chance(shape.copies_ppm);
+        let is_copied = remote.random.chance(shape.copy_chance);
         let copy = is_copied.then(|| handle.for_relay().propose_group(group.clone()));
-        if remote.random.chance(shape.cuts_ppm) {
+        if remote.random.chance(shape.close_chance) {
             // As when the table is full.
             drop(handle.propose_group(SessionCommand::Close { session }.to_group()));
             remote.is_cut = true;
-            self.coverage.inject(Row::F89);
+            self.coverage.inject(Scenario::SessionClosedInFlight);
         }
         copy
     }
@@ -403,10 +403,10 @@ impl World {
                 continue;
             };
             if std::mem::take(&mut remote.is_cut) {
-                self.coverage.observe(Row::F89);
+                self.coverage.observe(Scenario::SessionClosedInFlight);
             }
             if request.is_retried && outcome.is_ok() {
-                self.coverage.observe(Row::F82);
+                self.coverage.observe(Scenario::RetriedCommand);
             }
 
             let InFlight { asked, call, deadline, .. } = request;

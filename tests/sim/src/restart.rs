@@ -3,12 +3,12 @@
 
 use crate::application::Instance;
 use crate::checks;
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::front_end::FrontEnd;
 use crate::machine::{Resolving, SimMachine};
 use crate::medium::Survival;
 use crate::process::{Process, options};
-use crate::random::Random;
+use crate::random::{Random, Stream};
 use crate::service::{LogFollower, OnDisk};
 use crate::shape::MS;
 use crate::spy::Spy;
@@ -46,11 +46,11 @@ impl World {
             // The disk failed again during recovery, or is full: the operator tries again.
             Err(_) if medium.control().excuses() => {
                 if medium.control().is_dead() {
-                    self.coverage.observe(Row::F62);
+                    self.coverage.observe(Scenario::CrashDuringRecovery);
                 }
-                if let Some(row) = medium.control().crash_row() {
-                    self.coverage.inject(row);
-                    self.replicas[node].crash_rows.push(row);
+                if let Some(scenario) = medium.control().crash_scenario() {
+                    self.coverage.inject(scenario);
+                    self.replicas[node].crash_scenarios.push(scenario);
                 }
                 let again = medium.after_crash(Survival::Subset, &mut self.random);
                 again.control().set_full(medium.control().is_full());
@@ -92,35 +92,39 @@ impl World {
         !replica.lost_data && !replica.is_former && self.checks.corrupted != Some(node)
     }
 
-    /// Counts the rows of the last crash as observed, if the disk returned some data.
+    /// Counts the scenarios of the last crash as observed, if the disk returned some data.
     fn note_recovery(&mut self, node: usize, recovered: &Recovered) {
         let replica = &mut self.replicas[node];
         // This applies even if the log did not detect the loss.
         replica.corrupted = replica.lost_data.then_some(replica.sent.1);
 
         let corrupted = !recovered.corrupted.is_empty();
-        if replica.crashes >= 3 && !replica.crash_rows.is_empty() {
-            self.coverage.observe(Row::F33);
+        if replica.crashes >= 3 && !replica.crash_scenarios.is_empty() {
+            self.coverage.observe(Scenario::CrashLoop);
         }
 
-        for row in std::mem::take(&mut replica.crash_rows) {
-            let seen = match row {
-                Row::F47 | Row::F50 | Row::F51 => corrupted,
-                Row::F119 | Row::F120 | Row::F121 | Row::F122 | Row::F123 => corrupted,
+        for scenario in std::mem::take(&mut replica.crash_scenarios) {
+            let seen = match scenario {
+                Scenario::BitFlip | Scenario::LostWrite | Scenario::MisdirectedWrite => corrupted,
+                Scenario::FileTruncated
+                | Scenario::FileMissing
+                | Scenario::FileEmpty
+                | Scenario::FilesSwapped
+                | Scenario::FileRolledBack => corrupted,
                 // Observed when the checkpoint is read: see `note_checkpoints`.
-                Row::F72 => false,
-                Row::F58 => recovered.last_slot == Slot::ZERO,
+                Scenario::CorruptCheckpoint => false,
+                Scenario::DiskReplaced => recovered.last_slot == Slot::ZERO,
                 _ => recovered.last_slot > Slot::ZERO,
             };
             if seen {
-                self.coverage.observe(row);
+                self.coverage.observe(scenario);
             }
         }
 
         if let End::TornTail { bytes } = recovered.end {
-            self.coverage.meet(Row::F43);
+            self.coverage.inject_and_observe(Scenario::TornTail);
             if bytes > 512 {
-                self.coverage.meet(Row::F44);
+                self.coverage.inject_and_observe(Scenario::MultiSectorTornTail);
             }
         }
     }
@@ -240,7 +244,7 @@ impl World {
             restored,
             seen,
             log_follower: LogFollower::default(),
-            tasks: Tasks::new(Random::split(self.shape.slow_tasks_seed, epoch)),
+            tasks: Tasks::new(Random::split(self.shape.slow_tasks_seed, Stream::Numbered(epoch))),
         };
 
         self.replicas[node].process = Some(process);

@@ -2,12 +2,12 @@
 
 use crate::application::{Application, Requests};
 use crate::budget::{index_of, node_id};
-use crate::coverage::{Coverage, Row, note_checkpoints};
+use crate::coverage::{Coverage, Scenario, note_checkpoints};
 use crate::focus::Focus;
 use crate::medium::Survival;
-use crate::plan::{self, Item};
+use crate::plan::{self, PlannedFault};
 use crate::process::Replica;
-use crate::random::Random;
+use crate::random::{Probability, Random, Stream, percent};
 use crate::shape::{MS, Shape};
 use crate::world::World;
 use crate::{disaster, expiry, maintenance, overload, shards};
@@ -28,11 +28,11 @@ const LIVENESS_NANOS: u64 = 10_000 * MS;
 /// How soon the cluster must be available after a partition, if that was the only fault.
 const HEALED_NANOS: u64 = 2_000 * MS;
 
-/// Liveness phases that begin with reads before any write, per million.
-const READ_FIRST_PPM: u64 = 300_000;
+/// Share of liveness phases that begin with reads before any write.
+const READ_FIRST_CHANCE: Probability = percent(30);
 
-/// Runs in which the state of a replica is corrupted at the end, per million.
-const REBUILD_PPM: u64 = 200_000;
+/// Share of runs in which the state of a replica is corrupted at the end.
+const REBUILD_CHANCE: Probability = percent(20);
 
 /// Result of a run.
 #[derive(Clone, Debug, Default)]
@@ -129,7 +129,7 @@ pub enum RunKind {
 impl RunKind {
     /// Draws the shape of `seed` and its faults.
     #[must_use]
-    pub(crate) fn draw(self, seed: u64) -> (Shape, Vec<Item>) {
+    pub(crate) fn draw(self, seed: u64) -> (Shape, Vec<PlannedFault>) {
         match self {
             Self::Plain => {
                 let shape = Shape::draw(seed);
@@ -267,14 +267,14 @@ fn run_world(mut world: World) -> Outcome {
     if world.violation.is_none() {
         check_history(&mut world);
     }
-    if world.violation.is_none() && world.coverage.of(Row::F124).0 > 0 {
-        world.coverage.observe(Row::F124);
+    if world.violation.is_none() && world.coverage.of(Scenario::AllLogsCorrupt).injected > 0 {
+        world.coverage.observe(Scenario::AllLogsCorrupt);
     }
     finish(seed, faults, world)
 }
 
 fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
-    world.settle_rows();
+    world.settle_scenarios();
     let checked = world.clients.history.len() as u64;
     let net_hash = world.net.lock().hash;
     let net_coverage = world.net.lock().coverage.clone();
@@ -285,25 +285,25 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
         note_checkpoints(&mut world.coverage, &process.node);
         let duplicates = process.node.status().counters.commands_deduplicated;
         if duplicates > 0 {
-            world.coverage.inject(Row::F82);
-            world.coverage.observe(Row::F82);
+            world.coverage.inject(Scenario::RetriedCommand);
+            world.coverage.observe(Scenario::RetriedCommand);
         }
     }
 
     let reads = [
-        (Row::F85, world.clients.deposed_reads),
-        (Row::F86, world.clients.behind_reads),
-        (Row::F87, world.clients.leased_reads),
+        (Scenario::ReadAtDeposedLeader, world.clients.deposed_reads),
+        (Scenario::ReadAtLaggingReplica, world.clients.behind_reads),
+        (Scenario::LeaseReadAtMaxDrift, world.clients.leased_reads),
     ];
-    for (row, (sent, completed)) in reads {
-        (0..sent).for_each(|_| world.coverage.inject(row));
-        (0..completed).for_each(|_| world.coverage.observe(row));
+    for (scenario, counts) in reads {
+        world.coverage.count(scenario, counts);
     }
-    (0..world.empty_answers).for_each(|_| world.coverage.meet(Row::F73));
+    (0..world.empty_answers)
+        .for_each(|_| world.coverage.inject_and_observe(Scenario::EmptyCatchUp));
 
     if world.clients.refused > 0 {
-        world.coverage.inject(Row::F90);
-        world.coverage.observe(Row::F90);
+        world.coverage.inject(Scenario::InvalidRequest);
+        world.coverage.observe(Scenario::InvalidRequest);
     }
 
     let has_stored = |replica: &&Replica| replica.storage.lock().is_some();
@@ -339,11 +339,11 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
 /// the others back if they have lost data.
 fn end_faults(world: &mut World) {
     world.end_rollout();
-    let random = &mut Random::split(world.hash, 6);
+    let random = &mut Random::split(world.hash, Stream::Healing);
     let Some(core) = world.draw_core(random) else { return disaster::settle(world, random) };
     world.exchange_contacts(&core);
     for node in (0..world.shape.nodes).filter(|node| !core.contains(node)) {
-        if random.chance(500_000) {
+        if random.percent(50) {
             // An in-memory log is lost when its process exits. The core remains an intact majority.
             match world.shape.profile.kind {
                 StorageBackend::Memory => world.wipe(node),
@@ -360,7 +360,8 @@ fn end_faults(world: &mut World) {
 
     // A rebuild needs checkpoints, which the state machine of a user may lack.
     let has_checkpoints = world.clients.application.is_none() || world.shape.with_store;
-    let rebuilds = has_checkpoints && !world.shape.focus.partitions && random.chance(REBUILD_PPM);
+    let rebuilds =
+        has_checkpoints && !world.shape.focus.partitions && random.chance(REBUILD_CHANCE);
     let has_lost_data =
         !world.deciders().iter().flat_map(|it| &it.voters).all(|it| world.is_intact(*it));
     if world.violation.is_none() && (rebuilds || has_lost_data) {
@@ -403,7 +404,7 @@ pub(crate) fn await_condition(
 
 /// Runs the core until it has converged, and checks that it then keeps its leader.
 pub(crate) fn wait_for_convergence(world: &mut World) {
-    if Random::split(world.hash, 9).chance(READ_FIRST_PPM) {
+    if Random::split(world.hash, Stream::ReadFirst).chance(READ_FIRST_CHANCE) {
         read_before_any_write(world, world.now + liveness_bound(world));
     }
     // Each replica outside of the core may return once with a promise above the leader's ballot.
@@ -662,9 +663,9 @@ pub(crate) fn check_history(world: &mut World) {
         let applied_rejected =
             clients.rejected.iter().find(|number| ledger.applied.contains_key(number));
         for number in &clients.unknown {
-            world.coverage.inject(Row::F83);
+            world.coverage.inject(Scenario::UnknownOutcomeApplied);
             if ledger.applied.contains_key(number) {
-                world.coverage.observe(Row::F83);
+                world.coverage.observe(Scenario::UnknownOutcomeApplied);
             }
         }
         // If a caller sends another command after the timeout, that command gets a later timestamp.

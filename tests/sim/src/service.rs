@@ -1,7 +1,7 @@
 //! Simulates a storage service built on the replicas. The state machine keeps its state on its own
 //! disk, leaders propose through a `Leadership`, and each process tails its log.
 
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::machine::{Command, Ledger, SimMachine};
 use crate::medium::Survival;
 use crate::process::Replica;
@@ -51,7 +51,7 @@ pub(crate) enum StorageError {
     Returned,
 }
 
-/// A [`SimMachine`] whose state is an open transaction.
+/// Makes a [`SimMachine`] durable. Its changes stay in memory until `commit`.
 pub(crate) struct OnDisk {
     machine: SimMachine,
     storage: Storage,
@@ -69,7 +69,7 @@ impl OnDisk {
         Self { machine, storage, error, epoch, frozen: Arc::default() }
     }
 
-    /// A step of a method that may fail.
+    /// Counts one storage access, and fails if an injected error is due.
     fn access(&self) -> io::Result<()> {
         let mut error = self.error.lock();
         match *error {
@@ -279,7 +279,7 @@ impl World {
     pub(crate) fn repair_storage(&mut self, node: usize) {
         let error = std::mem::take(&mut *self.replicas[node].storage_error.lock());
         if error == StorageError::Returned {
-            self.coverage.observe(Row::F125);
+            self.coverage.observe(Scenario::StateMachineStorageError);
             self.crash(node, Survival::Everything);
             self.restart(node);
         }

@@ -4,8 +4,8 @@
 use crate::focus::Focus;
 use crate::network::NetShape;
 use crate::overload::{self, LoadShape};
-use crate::plan::KINDS;
-use crate::random::Random;
+use crate::plan::FaultKind;
+use crate::random::{Probability, Random, Stream, per_mille, per_million, percent};
 use quorate_consensus::buggify::Point;
 use quorate_pmem_log::{Profile, StorageBackend};
 
@@ -19,8 +19,8 @@ pub(crate) struct Shape {
     pub(crate) nodes: usize,
     /// Number of initial members.
     pub(crate) initial_members: usize,
-    /// Tasks of the state machine that last across turns, per million.
-    pub(crate) slow_tasks_ppm: u64,
+    /// Share of tasks of the state machine that last across turns.
+    pub(crate) slow_task_chance: Probability,
     /// Selects these tasks.
     pub(crate) slow_tasks_seed: u64,
     /// Whether checkpoints are staggered, and the run ends with maintenance: see `maintenance.rs`.
@@ -98,16 +98,16 @@ pub(crate) struct Shape {
     pub(crate) keys: u8,
     /// Mean time between two requests of a client.
     pub(crate) think_mean: u64,
-    /// Share of reads, per million requests.
-    pub(crate) reads_ppm: u64,
-    /// Share of stale reads, per million reads.
-    pub(crate) stale_ppm: u64,
+    /// Share of reads among all requests.
+    pub(crate) read_chance: Probability,
+    /// Share of stale reads among all reads.
+    pub(crate) stale_read_chance: Probability,
     /// Limit of the requests of all clients together. It bounds the run.
     pub(crate) requests_max: u32,
     /// Whether disks are replaced or corrupted, as far as `budget.rs` allows.
     pub(crate) loses_data: bool,
-    /// Enabled fault kinds, as numbered in `plan`.
-    pub(crate) kinds: Vec<usize>,
+    /// The kinds of faults that this run draws from. A kind that appears twice is twice as likely.
+    pub(crate) kinds: Vec<FaultKind>,
     /// Number of faults.
     pub(crate) faults: usize,
     /// Clock rate of each replica, per million.
@@ -130,10 +130,10 @@ pub(crate) struct MembersShape {
     pub(crate) step_mean: u64,
     /// Maximum number of voters.
     pub(crate) voters_max: usize,
-    /// Requests sent to a random replica instead of the leader, per million.
-    pub(crate) misdirected_ppm: u64,
-    /// Leadership transfers, per million steps.
-    pub(crate) transfers_ppm: u64,
+    /// Share of requests sent to a random replica instead of the leader.
+    pub(crate) misdirect_chance: Probability,
+    /// Share of the operator's steps that are leadership transfers.
+    pub(crate) transfer_chance: Probability,
 }
 
 /// Remote clients, and the faults of their connections. Times in nanoseconds.
@@ -147,57 +147,30 @@ pub(crate) struct SessionsShape {
     pub(crate) response_timeout: u64,
     /// Mean delay of a connection.
     pub(crate) latency_mean: u64,
-    /// Writes that are delayed for about two response timeouts, per million.
-    pub(crate) stalls_ppm: u64,
-    /// Writes after which the connection breaks, per million.
-    pub(crate) breaks_ppm: u64,
-    /// Requests during which the client sleeps beyond the session timeout, per million.
-    pub(crate) sleeps_ppm: u64,
-    /// Groups that enter the log twice, per million.
-    pub(crate) copies_ppm: u64,
-    /// Groups during which the session is closed, per million.
-    pub(crate) cuts_ppm: u64,
+    /// Share of writes that are delayed for about two response timeouts.
+    pub(crate) stall_chance: Probability,
+    /// Share of writes after which the connection breaks.
+    pub(crate) break_chance: Probability,
+    /// Share of requests during which the client sleeps beyond the session timeout.
+    pub(crate) sleep_chance: Probability,
+    /// Share of groups that enter the log twice.
+    pub(crate) copy_chance: Probability,
+    /// Share of groups during which the session is closed.
+    pub(crate) close_chance: Probability,
 }
 
 impl SessionsShape {
     pub(crate) fn without_faults(self) -> Self {
-        Self { stalls_ppm: 0, breaks_ppm: 0, sleeps_ppm: 0, copies_ppm: 0, cuts_ppm: 0, ..self }
+        Self {
+            stall_chance: Probability::NEVER,
+            break_chance: Probability::NEVER,
+            sleep_chance: Probability::NEVER,
+            copy_chance: Probability::NEVER,
+            close_chance: Probability::NEVER,
+            ..self
+        }
     }
 }
-
-/// Random stream for passive followers.
-const PASSIVE_STREAM: u64 = 23;
-
-/// Random stream for sessions: see [`MEMBERS_STREAM`].
-const SESSIONS_STREAM: u64 = 1254;
-
-/// Random stream for membership changes. The number is chosen so that regression seeds that predate
-/// membership changes draw none, and so behave as before.
-const MEMBERS_STREAM: u64 = 5235;
-
-/// Random stream for elections without a delay, chosen like [`MEMBERS_STREAM`].
-const CAMPAIGN_STREAM: u64 = 667_701;
-
-/// Random stream for slow tasks, chosen like [`MEMBERS_STREAM`].
-const SLOW_TASKS_STREAM: u64 = 72_136;
-
-/// Random stream for the key-value store, chosen like [`MEMBERS_STREAM`].
-const STORE_STREAM: u64 = 720;
-
-/// Random stream for storage services, chosen like [`MEMBERS_STREAM`].
-const SERVICE_STREAM: u64 = 131_463;
-
-/// Random stream for replicas whose settings differ, chosen like [`MEMBERS_STREAM`].
-const UNEQUAL_STREAM: u64 = 458_043;
-
-/// Random stream for rolling upgrades.
-const UPGRADES_STREAM: u64 = 8_114;
-
-/// Random stream for maintenance, chosen like [`MEMBERS_STREAM`].
-const MAINTENANCE_STREAM: u64 = 24_282_858;
-
-/// Random stream for the budget of replies.
-const BUDGET_STREAM: u64 = 7_007;
 
 impl Shape {
     /// Draws the shape of `seed`.
@@ -217,12 +190,13 @@ impl Shape {
 
     fn draw_towards(seed: u64, focus: Focus) -> Self {
         let mut shape = Self::draw_plain(seed);
-        shape.draw_lease(&mut Random::split(seed, 7), focus.stale_leaders);
-        shape.quiesce_after_heartbeats = Random::split(seed, 9).pick(&[0, 0, 0, 1, 2, 8]);
+        shape.draw_lease(&mut Random::split(seed, Stream::Leases), focus.stale_leaders);
+        shape.quiesce_after_heartbeats =
+            Random::split(seed, Stream::Quiescence).pick(&[0, 0, 0, 1, 2, 8]);
         shape.initial_members = shape.nodes;
-        shape.draw_members(&mut Random::split(seed, MEMBERS_STREAM), focus.members);
-        shape.draw_sessions(&mut Random::split(seed, SESSIONS_STREAM), focus.sessions);
-        shape.draw_reply_budget(&mut Random::split(seed, BUDGET_STREAM), focus.scripts);
+        shape.draw_members(&mut Random::split(seed, Stream::Members), focus.members);
+        shape.draw_sessions(&mut Random::split(seed, Stream::Sessions), focus.sessions);
+        shape.draw_reply_budget(&mut Random::split(seed, Stream::ReplyBudget), focus.scripts);
         shape
     }
 
@@ -231,7 +205,7 @@ impl Shape {
     #[must_use]
     pub(crate) fn draw_passive(seed: u64) -> Self {
         let mut shape = Self::draw_initial_members(seed);
-        let random = &mut Random::split(seed, PASSIVE_STREAM);
+        let random = &mut Random::split(seed, Stream::Passive);
         shape.profile = Profile {
             kind: StorageBackend::Memory,
             alignment: 8,
@@ -242,13 +216,13 @@ impl Shape {
         shape.passive = random.pick(&[u64::MAX, u64::MAX, u64::MAX, some]);
         shape.net.for_epoch = true;
         shape.net.completions = true;
-        shape.net.lasting_ppm = random.pick(&[0, 0, 50_000, 500_000]);
-        shape.net.late_writes = random.chance(600_000);
+        shape.net.grant_refusal_chance = percent(random.pick(&[0, 0, 5, 50]));
+        shape.net.late_writes = random.percent(60);
         shape.net.tear_bytes =
             random.pick(&[None, Some(1), Some(8), Some(64), Some(64), Some(1024)]);
         shape.net.late_completion_mean = random.pick(&[10_000, MS, 20 * MS]);
-        shape.draw_members(&mut Random::split(seed, MEMBERS_STREAM), false);
-        shape.draw_sessions(&mut Random::split(seed, SESSIONS_STREAM), false);
+        shape.draw_members(&mut Random::split(seed, Stream::Members), false);
+        shape.draw_sessions(&mut Random::split(seed, Stream::Sessions), false);
         shape
     }
 
@@ -263,13 +237,13 @@ impl Shape {
     /// A session charges 128 bytes per group in addition to the replies. The smaller budgets
     /// therefore defer it after a single group, and the largest after a few.
     fn draw_reply_budget(&mut self, random: &mut Random, always: bool) {
-        if random.chance(150_000) || always {
+        if random.percent(15) || always {
             self.reply_budget = Some(random.pick(&[8, 100, 400]));
         }
     }
 
     fn draw_sessions(&mut self, random: &mut Random, always: bool) {
-        if !random.chance(300_000) && !always {
+        if !random.percent(30) && !always {
             return;
         }
         self.sessions = Some(SessionsShape {
@@ -277,18 +251,19 @@ impl Shape {
             idle_ms: random.pick(&[100, 500, 2_000, 60_000]),
             response_timeout: random.pick(&[20, 100, 500]) * MS,
             latency_mean: random.pick(&[50_000, MS, 5 * MS]),
-            stalls_ppm: random.pick(&[0, 10_000, 100_000]),
-            breaks_ppm: random.pick(&[0, 20_000, 200_000]),
-            sleeps_ppm: random.pick(&[0, 10_000, 50_000]),
-            copies_ppm: random.pick(&[0, 300_000]),
-            cuts_ppm: random.pick(&[0, 20_000, 100_000]),
+            stall_chance: percent(random.pick(&[0, 1, 10])),
+            break_chance: percent(random.pick(&[0, 2, 20])),
+            sleep_chance: percent(random.pick(&[0, 1, 5])),
+            copy_chance: percent(random.pick(&[0, 30])),
+            close_chance: percent(random.pick(&[0, 2, 10])),
         });
     }
 
     fn draw_initial_members(seed: u64) -> Self {
         let mut shape = Self::draw_plain(seed);
-        shape.draw_lease(&mut Random::split(seed, 7), false);
-        shape.quiesce_after_heartbeats = Random::split(seed, 9).pick(&[0, 0, 0, 1, 2, 8]);
+        shape.draw_lease(&mut Random::split(seed, Stream::Leases), false);
+        shape.quiesce_after_heartbeats =
+            Random::split(seed, Stream::Quiescence).pick(&[0, 0, 0, 1, 2, 8]);
         shape.initial_members = shape.nodes;
         shape
     }
@@ -296,7 +271,7 @@ impl Shape {
     /// Enables membership changes in a third of the runs. A separate random stream keeps all other
     /// draws of a seed unchanged.
     fn draw_members(&mut self, random: &mut Random, always: bool) {
-        if random.chance(350_000) || always {
+        if random.percent(35) || always {
             self.draw_spares(random);
         }
     }
@@ -309,12 +284,12 @@ impl Shape {
             self.skews_ms.push(random.exponential(500));
         }
         self.nodes += spares;
-        self.loses_data = random.chance(700_000);
+        self.loses_data = random.percent(70);
         self.members = Some(MembersShape {
             step_mean: random.pick(&[20, 60, 60, 200]) * MS,
             voters_max: random.pick(&[3, 5, 5, 7]).max(self.initial_members),
-            misdirected_ppm: random.pick(&[0, 100_000, 300_000]),
-            transfers_ppm: random.pick(&[0, 100_000, 300_000]),
+            misdirect_chance: percent(random.pick(&[0, 10, 30])),
+            transfer_chance: percent(random.pick(&[0, 10, 30])),
         });
     }
 
@@ -322,7 +297,7 @@ impl Shape {
     /// The worst clock runs exactly at the configured drift bound: see [`Shape::clock_drift_ppm`].
     fn draw_lease(&mut self, random: &mut Random, storms: bool) {
         self.lease = random.pick(&[0, 0, 3 * self.heartbeat, self.election_min, self.election_min]);
-        if !random.chance(150_000) && !storms {
+        if !random.percent(15) && !storms {
             return;
         }
 
@@ -345,7 +320,7 @@ impl Shape {
         };
 
         self.net.latency_mean = 50_000;
-        self.net.loss_ppm = 0;
+        self.net.loss_chance = Probability::NEVER;
         self.net.notice_mean = 100_000;
         self.net.back_off_mean = MS;
         self.election_max = self.election_min * 5 / 4;
@@ -353,15 +328,15 @@ impl Shape {
         self.clients = 2;
         self.keys = 3;
         self.think_mean = 2 * MS;
-        self.reads_ppm = 500_000;
-        self.stale_ppm = 0;
+        self.read_chance = percent(50);
+        self.stale_read_chance = Probability::NEVER;
         self.requests_max = 2_000;
     }
 
     fn draw_plain(seed: u64) -> Self {
-        let random = &mut Random::split(seed, 1);
+        let random = &mut Random::split(seed, Stream::Shape);
         let nodes = random.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
-        let slow = random.chance(200_000);
+        let slow = random.percent(20);
 
         // Without leases, only liveness may depend on clocks. These rates leave time for two
         // heartbeats per election timeout.
@@ -375,27 +350,33 @@ impl Shape {
         let batch_bytes_max = random.pick(&[64, 256, 2048, 8192]);
         let smallest_ring = (batch_bytes_max.max(command_bytes_max) + 4096) * 2;
 
-        let loses_data = random.chance(600_000);
+        let loses_data = random.percent(60);
 
         // Most runs have few kinds of faults: a single fault has little effect among many others.
-        let mut kinds: Vec<usize> = (0..KINDS).collect();
+        let mut kinds = FaultKind::weighted();
         random.shuffle(&mut kinds);
         let few = random.between(1, 4) as usize;
-        kinds.truncate(if random.chance(250_000) { KINDS } else { few });
+        if !random.percent(25) {
+            kinds.truncate(few);
+        }
         kinds.sort_unstable();
 
-        let tasks = &mut Random::split(seed, SLOW_TASKS_STREAM);
-        let has_slow_tasks = tasks.chance(200_000);
+        let tasks = &mut Random::split(seed, Stream::SlowTasks);
+        let has_slow_tasks = tasks.percent(20);
         Self {
             nodes,
             initial_members: nodes,
-            slow_tasks_ppm: if has_slow_tasks { tasks.pick(&[2_000, 10_000, 50_000]) } else { 0 },
+            slow_task_chance: if has_slow_tasks {
+                per_mille(tasks.pick(&[2, 10, 50]))
+            } else {
+                Probability::NEVER
+            },
             slow_tasks_seed: tasks.word(),
-            has_maintenance: Random::split(seed, MAINTENANCE_STREAM).chance(200_000),
-            with_store: Random::split(seed, STORE_STREAM).chance(100_000),
-            is_service: Random::split(seed, SERVICE_STREAM).chance(200_000),
-            is_unequal: Random::split(seed, UNEQUAL_STREAM).chance(200_000),
-            has_upgrades: Random::split(seed, UPGRADES_STREAM).chance(150_000),
+            has_maintenance: Random::split(seed, Stream::HasMaintenance).percent(20),
+            with_store: Random::split(seed, Stream::HasStore).percent(10),
+            is_service: Random::split(seed, Stream::IsService).percent(20),
+            is_unequal: Random::split(seed, Stream::IsUnequal).percent(20),
+            has_upgrades: Random::split(seed, Stream::HasUpgrades).percent(15),
             has_fast_network: !slow,
             reply_budget: None,
             passive: 0,
@@ -410,7 +391,8 @@ impl Shape {
             heartbeat,
             election_min,
             election_max: election_min * random.pick(&[2, 2, 3]),
-            campaign_delay: Random::split(seed, CAMPAIGN_STREAM).pick(&[0, 1, 1, 1]) * heartbeat,
+            campaign_delay: Random::split(seed, Stream::CampaignDelay).pick(&[0, 1, 1, 1])
+                * heartbeat,
             quiesce_after_heartbeats: 0,
             lease: 0,
             lease_storms: false,
@@ -428,8 +410,8 @@ impl Shape {
             clients: random.between(1, 3) as usize,
             keys: random.between(2, 8) as u8 * 3,
             think_mean: random.pick(&[MS, 5 * MS, 20 * MS]),
-            reads_ppm: random.pick(&[100_000, 400_000, 700_000]),
-            stale_ppm: random.pick(&[0, 200_000, 500_000]),
+            read_chance: percent(random.pick(&[10, 40, 70])),
+            stale_read_chance: percent(random.pick(&[0, 20, 50])),
             requests_max: random.pick(&[100, 300, 600, 1_200]),
             loses_data,
             kinds,
@@ -462,7 +444,7 @@ impl Shape {
 /// Draws how often the fault injection points fire. Most runs enable only a few points, and some
 /// enable all.
 fn draw_fault_rates(random: &mut Random) -> [u64; Point::ALL.len()] {
-    let share = random.pick(&[0, 100_000, 300_000, 1_000_000]);
+    let share = percent(random.pick(&[0, 10, 30, 100]));
     let mut rate = |_| {
         let rate = random.pick(&[10, 50, 500]);
         if random.chance(share) { rate } else { 0 }
@@ -484,20 +466,20 @@ fn draw_net(random: &mut Random, slow: bool) -> NetShape {
         latency_mean: random.pick(&[5_000, 50_000, 300_000]) * scale,
         byte_nanos: random.pick(&[0, 0, 1, 10]),
         link_byte_nanos: 0,
-        loss_ppm: random.pick(&[0, 0, 100, 1_000, 10_000]),
+        loss_chance: per_million(random.pick(&[0, 0, 100, 1_000, 10_000])),
         tear_bytes: random.pick(&[None, None, Some(1), Some(8), Some(64), Some(1024)]),
         landing_mean: random.pick(&[1_000, 20_000, 200_000]),
-        bursts: random.chance(100_000),
-        duplicate_ppm: random.pick(&[0, 0, 1_000, 50_000, 300_000]),
-        corruption_ppm: random.pick(&[0, 0, 0, 200, 5_000]),
-        completions: random.chance(200_000),
-        late_writes: random.chance(300_000),
-        hints: random.chance(700_000),
+        bursts: random.percent(10),
+        duplicate_chance: per_mille(random.pick(&[0, 0, 1, 50, 300])),
+        corruption_chance: per_million(random.pick(&[0, 0, 0, 200, 5_000])),
+        completions: random.percent(20),
+        late_writes: random.percent(30),
+        hints: random.percent(70),
         notice_mean: random.pick(&[100_000, 2 * MS, 50 * MS, 400 * MS]),
         back_off_mean: random.pick(&[MS, 10 * MS, 50 * MS]),
         queue_operations: random.pick(&[8, 64, 4096]),
         for_epoch: false,
-        lasting_ppm: 0,
+        grant_refusal_chance: Probability::NEVER,
         late_completion_mean: 0,
         tcp: false,
     }
@@ -509,7 +491,7 @@ fn draw_profile(random: &mut Random) -> Profile {
             kind: StorageBackend::File,
             alignment: random.pick(&[512, 512, 4096]),
             sync_thread: true,
-            zero_fill: random.chance(200_000),
+            zero_fill: random.percent(20),
         },
         6..9 => Profile {
             kind: StorageBackend::Emulated,

@@ -1,6 +1,6 @@
 //! Minimizes the fault plan of a failing run.
 
-use crate::plan::Item;
+use crate::plan::PlannedFault;
 use crate::run::Simulator;
 use crate::shape::Shape;
 use crate::world::World;
@@ -27,9 +27,9 @@ impl Simulator {
         &self,
         seed: u64,
         shape: Shape,
-        mut items: Vec<Item>,
+        mut items: Vec<PlannedFault>,
         violation: &str,
-    ) -> Vec<Item> {
+    ) -> Vec<PlannedFault> {
         let kind = kind_of(violation).to_owned();
         let mut tries = 0;
         let mut chunk = items.len().div_ceil(2).max(1);

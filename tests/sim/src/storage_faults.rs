@@ -3,7 +3,7 @@
 
 use crate::budget::{index_of, is_detectable};
 use crate::checks;
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::medium::{Corruption, FileCorruption, SimMedium, Survival};
 use crate::random::Random;
 use crate::world::World;
@@ -44,13 +44,13 @@ impl World {
         let named = self.replicas[node].member();
         let is_voter = |known: &Configuration| known.voters.contains(&named);
         if self.deciders().iter().any(is_voter) {
-            self.coverage.inject(Row::F81);
+            self.coverage.inject(Scenario::EmptyDiskReusesNodeId);
             self.operator.await_replaced_voter(node);
         }
         self.mark_data_lost(node);
 
         let replica = &mut self.replicas[node];
-        replica.crash_rows = vec![Row::F58];
+        replica.crash_scenarios = vec![Scenario::DiskReplaced];
         replica.older = SimMedium::new(self.shape.profile);
         replica.medium = SimMedium::new(self.shape.profile);
         replica.sent = (Ballot::ZERO, (Ballot::ZERO, Slot::ZERO));
@@ -73,7 +73,7 @@ impl World {
 
     /// Marks the disk of `node` as failed. A durable state machine may have lost its own as well.
     fn mark_data_lost(&mut self, node: usize) {
-        if self.shape.is_service && self.random.chance(500_000) {
+        if self.shape.is_service && self.random.percent(50) {
             *self.replicas[node].storage.lock() = None;
         }
         self.mark_log_corrupt(node);
@@ -109,12 +109,12 @@ impl World {
 
     /// Corrupts a disk at the place that `seed` selects. Returns whether any data changed.
     pub(crate) fn corruption(&mut self, node: usize, kind: Corruption, seed: u64) -> bool {
-        let row = match kind {
-            Corruption::Flip => Row::F47,
-            Corruption::LostSector | Corruption::EndAndWatermark => Row::F50,
-            Corruption::Misdirected => Row::F51,
-            Corruption::Superblock => Row::F53,
-            Corruption::Checkpoint => Row::F72,
+        let scenario = match kind {
+            Corruption::Flip => Scenario::BitFlip,
+            Corruption::LostSector | Corruption::EndAndWatermark => Scenario::LostWrite,
+            Corruption::Misdirected => Scenario::MisdirectedWrite,
+            Corruption::Superblock => Scenario::CorruptSuperblock,
+            Corruption::Checkpoint => Scenario::CorruptCheckpoint,
         };
         // The log knows that its newest batch was complete only if the machine did not lose power.
         let keeps_power = self.replicas[node].process.is_some() && seed.is_multiple_of(2);
@@ -131,8 +131,8 @@ impl World {
         let Some(what) = done else { return false };
 
         replica.may_refuse |= kind == Corruption::Superblock && !has_spare_copy;
-        replica.crash_rows = vec![row];
-        self.coverage.inject(row);
+        replica.crash_scenarios = vec![scenario];
+        self.coverage.inject(scenario);
         self.mark_data_lost(node);
         self.log(|| format!("corruption at replica {}: {what}", node + 1));
         true
@@ -164,15 +164,15 @@ impl World {
         let older = Arc::clone(&self.replicas[node].older);
         let superblock = medium.superblock();
         let Some(what) = medium.corrupt_file(kind, &older, &mut self.random) else { return };
-        let row = match kind {
-            FileCorruption::Short => Row::F119,
-            FileCorruption::Missing => Row::F120,
-            FileCorruption::Empty => Row::F121,
-            FileCorruption::Exchanged => Row::F122,
-            FileCorruption::Older => Row::F123,
+        let scenario = match kind {
+            FileCorruption::Short => Scenario::FileTruncated,
+            FileCorruption::Missing => Scenario::FileMissing,
+            FileCorruption::Empty => Scenario::FileEmpty,
+            FileCorruption::Exchanged => Scenario::FilesSwapped,
+            FileCorruption::Older => Scenario::FileRolledBack,
         };
-        self.coverage.inject(row);
-        self.replicas[node].crash_rows = vec![row];
+        self.coverage.inject(scenario);
+        self.replicas[node].crash_scenarios = vec![scenario];
         self.replicas[node].may_refuse |= medium.superblock() != superblock;
         self.mark_data_lost(node);
         self.log(|| format!("corruption at replica {} ({stop:?}): {what}", node + 1));
@@ -213,7 +213,7 @@ impl World {
         // merge.
         let least = voters.len().div_ceil(2);
         let count = self.random.between(least as u64, voters.len() as u64) as usize;
-        voters.truncate(if self.random.chance(500_000) { least } else { count });
+        voters.truncate(if self.random.percent(50) { least } else { count });
 
         // Long parts of the logs are equal, so the same seed corrupts the same place.
         let seed = self.random.word();

@@ -35,7 +35,8 @@ use std::sync::Arc;
 
 /// The cluster that was replaced.
 pub(crate) struct Former {
-    /// Its replicas, except while one of them runs in the place of its successor.
+    /// The old cluster's replicas. To test one against the new cluster, we swap it with its
+    /// replacement.
     replicas: Vec<Replica>,
     pub(crate) checks: Checks,
     pub(crate) ledger: Arc<Mutex<Ledger>>,
@@ -96,7 +97,7 @@ impl World {
         self.steps = Trace::default();
         let backup = self.backup.take().filter(|_| !is_volatile);
         match planned {
-            Some(directories) if backup.is_none() || random.chance(700_000) => {
+            Some(directories) if backup.is_none() || random.percent(70) => {
                 self.recover(directories, random);
             }
             _ => self.bootstrap_again(backup, random),
@@ -246,7 +247,7 @@ impl World {
             first.proven = first.proven.min(kept);
 
             let disk = Arc::clone(&directories.disks[node]);
-            if random.chance(400_000) {
+            if random.percent(40) {
                 disk.control().kill_after(random.below(16));
             }
             let steps = SyncSteps::default();
@@ -398,7 +399,7 @@ impl World {
         let is_returning = |old: &&Replica| old.index != stays && old.medium.has_cluster();
         let mut nodes: Vec<usize> =
             former.replicas.iter().filter(is_returning).map(|old| old.index).collect();
-        nodes.retain(|_| random.chance(700_000));
+        nodes.retain(|_| random.percent(70));
         if nodes.is_empty() || self.shape.profile.kind == StorageBackend::Memory {
             return;
         }

@@ -122,12 +122,12 @@ impl Tasks {
     /// The end of a callback on the checkpoint worker. Some are slow while faults are active.
     pub(crate) fn draw_worker_end(&mut self, now: u64, shape: &Shape) -> u64 {
         let end = now + self.random.between(1, 6 * shape.election_max);
-        if self.random.chance(100_000) && end < shape.safety_nanos { end } else { now }
+        if self.random.percent(10) && end < shape.safety_nanos { end } else { now }
     }
 
     /// The end of a task, if it is slow. All slow tasks end within the safety phase.
     fn draw_end(&mut self, now: u64, shape: &Shape) -> Option<u64> {
-        if !self.random.chance(shape.slow_tasks_ppm) {
+        if !self.random.chance(shape.slow_task_chance) {
             return None;
         }
         let end = now + self.random.between(1, 3 * shape.election_max);

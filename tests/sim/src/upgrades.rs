@@ -7,9 +7,9 @@
 //! replicas apply each slot under the same version, and only under one that they support.
 
 use crate::budget::index_of;
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::medium::Survival;
-use crate::random::Random;
+use crate::random::{Probability, Random, percent};
 use crate::run::{await_condition, converge_once};
 use crate::shape::MS;
 use crate::world::{World, WorldEvent};
@@ -22,10 +22,10 @@ use std::task::{Context, Poll, Waker};
 const FINAL_RELEASE: u32 = 4;
 /// The mean time between two steps of a rollout.
 const STEP_MEAN: u64 = 100 * MS;
-/// How often a restarted replica gets the previous release, per million.
-const ROLLBACK_PPM: u64 = 200_000;
-/// How often it gets the first release, whichever version is active, per million.
-const MISTAKE_PPM: u64 = 50_000;
+/// How often a restarted replica gets the previous release.
+const ROLLBACK_CHANCE: Probability = percent(20);
+/// How often it gets the first release, whichever version is active.
+const MISTAKE_CHANCE: Probability = percent(5);
 
 #[derive(Debug)]
 pub(crate) struct Upgrades {
@@ -85,9 +85,9 @@ impl World {
         let Upgrades { random, target, running, tried, .. } = &mut self.upgrades;
         let release = if *target == FINAL_RELEASE {
             FINAL_RELEASE
-        } else if random.chance(MISTAKE_PPM) {
+        } else if random.chance(MISTAKE_CHANCE) {
             1
-        } else if random.chance(ROLLBACK_PPM) {
+        } else if random.chance(ROLLBACK_CHANCE) {
             *target - 1
         } else {
             *target
@@ -124,7 +124,7 @@ impl World {
             self.replicas[*node].process.is_some() && upgrades.running[*node] < target
         };
         match (0..self.shape.nodes).find(is_old) {
-            Some(node) if upgrades.random.chance(700_000) => self.replace_release(node),
+            Some(node) if upgrades.random.percent(70) => self.replace_release(node),
             _ => {
                 let node = upgrades.random.below(self.shape.nodes as u64) as usize;
                 self.request_activation(node, target);
@@ -134,7 +134,7 @@ impl World {
 
     fn replace_release(&mut self, node: usize) {
         self.log(|| format!("replica {} is restarted with another release", node + 1));
-        self.coverage.inject(Row::F114);
+        self.coverage.inject(Scenario::RollingUpgrade);
         self.crash(node, Survival::Everything);
         self.restart(node);
     }
@@ -167,7 +167,7 @@ impl World {
         if let Some(old) = old {
             self.fail(format!("V4: version {active} was activated without replica {}", old.node));
         } else if active > 1 {
-            self.coverage.observe(Row::F114);
+            self.coverage.observe(Scenario::RollingUpgrade);
         }
     }
 

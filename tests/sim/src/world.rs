@@ -5,16 +5,16 @@ use crate::backup::{Backup, Download};
 use crate::checks::{Checks, Subject};
 use crate::clients::{Clients, ReplicaState};
 use crate::cluster::Machines;
-use crate::coverage::{Coverage, Row, note_checkpoints};
+use crate::coverage::{Coverage, Scenario, note_checkpoints};
 use crate::event::Scheduled;
 use crate::machine::Ledger;
 use crate::medium::Survival;
 use crate::network::{Net, QUEUE_BYTES_MAX, Written};
 use crate::operator::Operator;
 use crate::overload::Burst;
-use crate::plan::Item;
+use crate::plan::PlannedFault;
 use crate::process::Replica;
-use crate::random::{Random, mix};
+use crate::random::{Random, Stream, mix, percent};
 use crate::remote::Remote;
 use crate::run::Remedy;
 use crate::shape::{MS, Shape};
@@ -44,7 +44,7 @@ pub(crate) struct World {
     /// The shape drawn from the seed.
     pub(crate) shape: Shape,
     /// The fault plan.
-    pub(crate) plan: Vec<Item>,
+    pub(crate) plan: Vec<PlannedFault>,
     /// Current time in nanoseconds.
     pub(crate) now: u64,
     /// Number of events so far.
@@ -127,8 +127,8 @@ pub(crate) struct World {
 impl World {
     /// Creates the world and schedules the start of all initial members.
     #[must_use]
-    pub(crate) fn new(seed: u64, shape: Shape, plan: Vec<Item>, trace: bool) -> Self {
-        let net = Net::new(shape.nodes, shape.net.clone(), Random::split(seed, 3));
+    pub(crate) fn new(seed: u64, shape: Shape, plan: Vec<PlannedFault>, trace: bool) -> Self {
+        let net = Net::new(shape.nodes, shape.net.clone(), Random::split(seed, Stream::Network));
         let replicas = (0..shape.nodes).map(|index| Replica::new(index, &shape)).collect();
         let mut world = Self {
             seed,
@@ -165,15 +165,18 @@ impl World {
             trace: trace.then(VecDeque::new),
             core: Vec::new(),
             clients_active: true,
-            random: Random::split(seed, 4),
-            client_random: Random::split(seed, 5),
+            random: Random::split(seed, Stream::World),
+            client_random: Random::split(seed, Stream::Clients),
             remotes: Vec::new(),
             machines: None,
             was_time_reset: false,
-            buggify: Buggify::new(Random::split(seed, 7).word(), shape.buggify),
-            operator: Operator::new(Random::split(seed, 11)),
-            init_requests: crate::init::InitRequests::new(Random::split(seed, 47)),
-            upgrades: Upgrades::new(Random::split(seed, 48), shape.nodes),
+            buggify: Buggify::new(Random::split(seed, Stream::Buggify).word(), shape.buggify),
+            operator: Operator::new(Random::split(seed, Stream::Operator)),
+            init_requests: crate::init::InitRequests::new(Random::split(
+                seed,
+                Stream::InitRequests,
+            )),
+            upgrades: Upgrades::new(Random::split(seed, Stream::Rollout), shape.nodes),
             queue: BinaryHeap::new(),
             order: 0,
             epochs: 0,
@@ -188,7 +191,7 @@ impl World {
         world.schedule(0, WorldEvent::Init);
 
         if let Some(sessions) = world.shape.sessions.clone() {
-            let random = &mut Random::split(seed, 14);
+            let random = &mut Random::split(seed, Stream::RemoteClients);
             for index in 0..sessions.clients {
                 let remote = Remote::new(world.shape.nodes, &sessions, Random::new(random.word()));
                 world.remotes.push(Some(remote));
@@ -206,7 +209,7 @@ impl World {
             world.schedule(at, WorldEvent::Client(client));
         }
 
-        if world.shape.disaster || world.random.chance(100_000) && !world.shape.load.is_calm {
+        if world.shape.disaster || world.random.percent(10) && !world.shape.load.is_calm {
             world.schedule(300 * MS, WorldEvent::Backup);
         }
         world.schedule_burst();
@@ -301,7 +304,7 @@ impl World {
         self.settle_written();
         for node in std::mem::take(&mut net.wakes) {
             if self.replicas[node].paused {
-                self.coverage.meet(Row::F103);
+                self.coverage.inject_and_observe(Scenario::WritesToPausedProcess);
             }
             self.wake(node);
         }
@@ -330,7 +333,7 @@ impl World {
 
         let stale = self.replicas[node].stale_clock.take();
         if stale.is_some() {
-            self.coverage.observe(Row::F32);
+            self.coverage.observe(Scenario::PauseWithStaleClock);
         }
         let clock = stale.unwrap_or(clock);
 
@@ -353,13 +356,13 @@ impl World {
             Err(panic) => return self.fail(format!("panic: replica {}: {panic}", node + 1)),
         };
         match slow_task {
-            SlowTask::Began => self.coverage.inject(Row::F37),
-            SlowTask::Continued => self.coverage.observe(Row::F37),
+            SlowTask::Began => self.coverage.inject(Scenario::SlowTask),
+            SlowTask::Continued => self.coverage.observe(Scenario::SlowTask),
             SlowTask::None | SlowTask::Ended => {}
         }
 
         match skipped {
-            Some(_) => self.coverage.meet(Row::FL2),
+            Some(_) => self.coverage.inject_and_observe(Scenario::SkippedIteration),
             None if self.replicas[node].is_former => self.observe_former(node),
             None => self.observe(node),
         }
@@ -370,12 +373,12 @@ impl World {
                 .take()
                 .unwrap_or((Survival::Subset, self.now + MS));
             self.log(|| format!("replica {} crashes in the middle of a turn", node + 1));
-            self.coverage.observe(Row::F39);
-            let crash_row = self.replicas[node].medium.control().crash_row();
+            self.coverage.observe(Scenario::CrashBeforeSync);
+            let crash_scenario = self.replicas[node].medium.control().crash_scenario();
             self.crash(node, survival);
-            if let Some(row) = crash_row {
-                self.coverage.inject(row);
-                self.replicas[node].crash_rows = vec![row];
+            if let Some(scenario) = crash_scenario {
+                self.coverage.inject(scenario);
+                self.replicas[node].crash_scenarios = vec![scenario];
             }
             self.schedule(back_at.max(self.now + 1), WorldEvent::Restart(node));
             return;
@@ -464,7 +467,7 @@ impl World {
 
         if over {
             self.replicas[node].old_lease = false;
-            self.coverage.observe(Row::F88);
+            self.coverage.observe(Scenario::ElectionDuringLease);
         }
         // That leader may fail before the repair is durable.
         self.replicas[node].corrupted.take_if(|(ballot, _)| followed > Some(*ballot));
@@ -532,7 +535,7 @@ impl World {
         Ok(())
     }
 
-    /// Counts the rows about elections.
+    /// Counts the scenarios about elections.
     fn note_role(&mut self, node: usize, role: RoleName, commit: Slot, led: u64) {
         let bit = 1 << node;
         if role == RoleName::Candidate {
@@ -543,11 +546,11 @@ impl World {
             }
             if first && commit.0 < self.checks.committed && !self.replicas[node].behind {
                 self.replicas[node].behind = true;
-                self.coverage.inject(Row::F28);
+                self.coverage.inject(Scenario::LaggingLeader);
             }
             if self.candidates.count_ones() > 1 && !self.duel {
                 self.duel = true;
-                self.coverage.inject(Row::F26);
+                self.coverage.inject(Scenario::DuelingCandidates);
             }
             return;
         }
@@ -558,10 +561,10 @@ impl World {
         if self.checks.leaderships() > led {
             self.note_old_lease(node);
             if behind {
-                self.coverage.observe(Row::F28);
+                self.coverage.observe(Scenario::LaggingLeader);
             }
             if std::mem::take(&mut self.duel) {
-                self.coverage.observe(Row::F26);
+                self.coverage.observe(Scenario::DuelingCandidates);
             }
         }
     }
@@ -574,7 +577,7 @@ impl World {
         for other in (0..self.shape.nodes).filter(|other| *other != node) {
             let Some(subject) = self.replicas[other].subject() else { continue };
             if subject.core.is_leader() {
-                self.coverage.inject(Row::F88);
+                self.coverage.inject(Scenario::ElectionDuringLease);
                 self.replicas[other].old_lease = true;
             }
         }
@@ -593,7 +596,7 @@ impl World {
         let ballot = self.replicas[node].subject().map(|subject| subject.core.ballot());
         let rival =
             others.iter().any(|core| core.last_slot() >= commit && Some(core.vote().0) < ballot);
-        let chance = if rival { 900_000 } else { 200_000 };
+        let chance = percent(if rival { 90 } else { 20 });
         if alone && self.core.is_empty() && self.random.chance(chance) {
             self.fail_after_commit(index, node);
         }
@@ -622,10 +625,10 @@ impl World {
         let Some(process) = &mut self.replicas[node].process else { return };
         for proposal in self.clients.local_proposals.drain(..) {
             process.front_end.propose(proposal);
-            self.coverage.inject(Row::FL1);
+            self.coverage.inject(Scenario::LocalProposal);
         }
         match process.front_end.exchange(&mut process.node) {
-            Ok(true) => self.coverage.observe(Row::FL1),
+            Ok(true) => self.coverage.observe(Scenario::LocalProposal),
             Ok(false) => {}
             Err(what) => self.fail(format!("replica {}: {what}", node + 1)),
         }
@@ -668,7 +671,7 @@ impl World {
         self.clients.own_records.extend_from_slice(&self.net.lock().newest_record);
         // Commands only share a batch if they arrive between two iterations, so a replica's clients
         // often send at the same moment.
-        let are_together = self.client_random.chance(400_000);
+        let are_together = self.client_random.percent(40);
         for other in 0..self.clients.all.len() {
             if other == client || are_together && self.clients.all[other].node == node {
                 self.clients.send_random(other, &handle, &self.shape, &mut self.client_random, at);
@@ -708,20 +711,20 @@ impl World {
 
         let checkpoints = process.node.status().checkpoints;
         if checkpoints.taking_bytes.is_some() {
-            self.coverage.inject(Row::F69);
-            self.replicas[node].crash_rows.push(Row::F69);
+            self.coverage.inject(Scenario::CrashDuringCheckpoint);
+            self.replicas[node].crash_scenarios.push(Scenario::CrashDuringCheckpoint);
         }
 
-        if power && process.syncing && self.random.chance(600_000) {
+        if power && process.syncing && self.random.percent(60) {
             // The sync thread was in the middle of a step.
             let medium = &self.replicas[node].medium;
             medium.control().kill_after(self.random.below(4));
             process.steps.step();
-            self.coverage.inject(Row::F39);
-            self.coverage.observe(Row::F39);
+            self.coverage.inject(Scenario::CrashBeforeSync);
+            self.coverage.observe(Scenario::CrashBeforeSync);
         }
 
-        if power && process.checkpointing && self.random.chance(600_000) {
+        if power && process.checkpointing && self.random.percent(60) {
             // The checkpoint worker was writing or installing a checkpoint.
             let medium = &self.replicas[node].medium;
             medium.control().kill_after(self.random.below(6));

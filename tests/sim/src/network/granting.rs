@@ -108,7 +108,7 @@ impl Net {
             _ => {}
         }
 
-        if self.random.chance(self.shape.lasting_ppm) {
+        if self.random.chance(self.shape.grant_refusal_chance) {
             return Err(RegionError::Lasting(region, id(peer)));
         }
 

@@ -43,7 +43,7 @@ impl Net {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::random::Random;
+    use crate::random::{Random, Stream};
     use crate::shape::Shape;
     use bytes::Bytes;
 
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn messages_behind_a_full_inbox_arrive_after_the_next_poll() {
-        let mut net = Net::new(2, Shape::draw(1).net, Random::split(1, 3));
+        let mut net = Net::new(2, Shape::draw(1).net, Random::split(1, Stream::Network));
         net.calm();
         net.start(0, &[1]);
         net.start(1, &[0]);

@@ -1,7 +1,7 @@
 //! Models how one-sided writes become visible: in pieces, late, or after their channel has failed.
 
 use super::{Landing, LateWrite, Net, NetEvent, Node, Operation, Write, Written, id, is_ring};
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use quorate_consensus::{Ballot, RowFlags, Slot};
 use quorate_transport::{Event, Level, OpNumber, RegionId};
 
@@ -23,7 +23,7 @@ impl Net {
             let direction = &mut self.channel(from, to, 1).directions[side];
             let before = direction.landed_at.replace(write.offset);
             if write.offset == 0 && before.is_some() {
-                self.coverage.observe(Row::F106);
+                self.coverage.observe(Scenario::RingWraparound);
             }
         } else {
             self.note_row(to, &write);
@@ -41,16 +41,16 @@ impl Net {
         let mut pieces = self.tear(length, grain);
         self.random.shuffle(&mut pieces);
 
-        let row = match grain {
-            1 => Row::FW1,
-            8 => Row::FW8,
-            64 => Row::FW64,
-            _ => Row::FW1024,
+        let scenario = match grain {
+            1 => Scenario::TornAtByte,
+            8 => Scenario::TornAtWord,
+            64 => Scenario::TornAtCacheLine,
+            _ => Scenario::TornAtPacket,
         };
-        self.coverage.inject(row);
-        self.coverage.inject(Row::F97);
+        self.coverage.inject(scenario);
+        self.coverage.inject(Scenario::PartialWriteVisible);
 
-        let early = !self.shape.for_epoch || self.random.chance(700_000);
+        let early = !self.shape.for_epoch || self.random.percent(70);
         let reported = early && self.complete(from, to, Level::Accepted);
         if reported {
             self.note_written(from, to, &write);
@@ -58,7 +58,7 @@ impl Net {
         self.channel(from, to, 1).directions[side].landing =
             Some(Landing { write, pieces, reported });
         if reported {
-            self.coverage.inject(Row::FWC);
+            self.coverage.inject(Scenario::CompletedBeforeVisible);
         }
 
         self.land_piece(from, to);
@@ -100,16 +100,16 @@ impl Net {
             return;
         }
 
-        self.coverage.observe(Row::F97);
-        let row = match self.shape.tear_bytes {
-            Some(1) => Row::FW1,
-            Some(8) => Row::FW8,
-            Some(64) => Row::FW64,
-            _ => Row::FW1024,
+        self.coverage.observe(Scenario::PartialWriteVisible);
+        let scenario = match self.shape.tear_bytes {
+            Some(1) => Scenario::TornAtByte,
+            Some(8) => Scenario::TornAtWord,
+            Some(64) => Scenario::TornAtCacheLine,
+            _ => Scenario::TornAtPacket,
         };
-        self.coverage.observe(row);
+        self.coverage.observe(scenario);
         if self.shape.completions {
-            self.coverage.observe(Row::FWC);
+            self.coverage.observe(Scenario::CompletedBeforeVisible);
         }
 
         let wait = self.random.exponential(self.shape.landing_mean);
@@ -129,7 +129,7 @@ impl Net {
         let state = self.channel(from, to, 1);
         let epoch = state.epoch;
         let taken = state.directions[usize::from(from > to)].taken;
-        if self.shape.for_epoch && self.random.chance(300_000) {
+        if self.shape.for_epoch && self.random.percent(30) {
             // A late completion may arrive after a newer row of the reader.
             let wait = self.random.exponential(self.shape.late_completion_mean);
             let from = from as Node;
@@ -225,23 +225,23 @@ impl Net {
         let (promised, leading) = self.known[to];
         let voted = word(ACCEPTED_BALLOT);
         if leading != 0 && voted != 0 && Ballot::unpack(voted) < Ballot::unpack(leading) {
-            self.coverage.meet(Row::F12);
+            self.coverage.inject_and_observe(Scenario::StaleVote);
         }
         let leads = word(FLAGS) & RowFlags::LEADING != 0;
         if leads && Ballot::unpack(word(PROMISED)) < Ballot::unpack(promised) {
-            self.coverage.meet(Row::F15);
+            self.coverage.inject_and_observe(Scenario::StaleHeartbeat);
         }
     }
 
     /// Schedules the late arrival of some writes of a failed channel.
     pub(super) fn delay_write(&mut self, from: usize, to: usize, epoch: u64, operation: Operation) {
         if let Operation::Write(write) = operation
-            && self.random.chance(300_000)
+            && self.random.percent(30)
         {
             let wait = self.random.exponential(self.shape.back_off_mean * 2);
             let generation = self.endpoints[to].generation;
             let removals = self.endpoints[to].removals[from];
-            self.coverage.inject(Row::F96);
+            self.coverage.inject(Scenario::LateWrite);
             let late_write = Box::new(LateWrite { from, to, generation, removals, epoch, write });
             self.due.push((self.now + wait, NetEvent::LateWrite(late_write)));
         }
@@ -262,9 +262,9 @@ impl Net {
             return;
         }
         if endpoint.generation == *generation {
-            self.coverage.observe(Row::F96);
+            self.coverage.observe(Scenario::LateWrite);
         } else {
-            self.coverage.meet(Row::F104);
+            self.coverage.inject_and_observe(Scenario::WriteReachesNewProcess);
         }
         self.copy_in(*from, *to, write, 0, write.bytes.len());
     }

@@ -2,13 +2,14 @@
 //! or rejected messages.
 
 use super::{Duplicate, Net, NetEvent, Operation, id};
-use crate::coverage::Row;
+use crate::coverage::Scenario;
+use crate::random::{Probability, percent};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::NodeId;
 use quorate_transport::{Event, PostError};
 
-/// Losses in a burst, per million operations.
-const BURST_LOSS_PPM: u64 = 200_000;
+/// Share of the operations that are lost during a burst.
+const BURST_LOSS_CHANCE: Probability = percent(20);
 /// Mean number of operations between two bursts, and in a burst.
 const BURST_EVERY: u64 = 4_000;
 const BURST_OPERATIONS: u64 = 20;
@@ -21,22 +22,30 @@ const DUPLICATE_NANOS: u64 = 5_000_000;
 /// Number of message types, counted from 1: see `quorate_transport::codec`.
 pub(crate) const MESSAGE_KINDS: u8 = 16;
 
+/// How a message is corrupted.
+#[derive(Clone, Copy)]
+enum Garble {
+    FlipBit,
+    Truncate,
+    RaiseVersion,
+}
+
 impl Net {
-    /// Row of the loss that the current operation causes, if any.
-    pub(super) fn loses(&mut self) -> Option<Row> {
+    /// Draws whether the current operation is lost, and returns the kind of loss.
+    pub(super) fn loses(&mut self) -> Option<Scenario> {
         if self.shape.bursts {
             let every = if self.bad { BURST_OPERATIONS } else { BURST_EVERY };
             self.bad ^= self.random.below(every) == 0;
-            if self.bad && self.random.chance(BURST_LOSS_PPM) {
-                self.coverage.inject(Row::F07);
-                return Some(Row::F07);
+            if self.bad && self.random.chance(BURST_LOSS_CHANCE) {
+                self.coverage.inject(Scenario::PacketLossBurst);
+                return Some(Scenario::PacketLossBurst);
             }
         }
-        let lost = self.random.chance(self.shape.loss_ppm);
+        let lost = self.random.chance(self.shape.loss_chance);
         if lost {
-            self.coverage.inject(Row::F06);
+            self.coverage.inject(Scenario::PacketLoss);
         }
-        lost.then_some(Row::F06)
+        lost.then_some(Scenario::PacketLoss)
     }
 
     /// Corrupts or duplicates some messages.
@@ -49,40 +58,40 @@ impl Net {
         operation: Operation,
     ) -> Operation {
         let Operation::Message(message) = operation else { return operation };
-        if self.random.chance(self.shape.duplicate_ppm) {
+        if self.random.chance(self.shape.duplicate_chance) {
             let mean =
-                if self.random.chance(200_000) { DUPLICATE_NANOS * 100 } else { DUPLICATE_NANOS };
+                if self.random.percent(20) { DUPLICATE_NANOS * 100 } else { DUPLICATE_NANOS };
             let duplicate = Box::new(Duplicate { from, to, epoch, message: message.clone() });
-            self.coverage.inject(Row::F09);
+            self.coverage.inject(Scenario::DuplicateMessage);
             self.due
                 .push((arrival + self.random.exponential(mean), NetEvent::Duplicate(duplicate)));
         }
-        if self.random.chance(self.shape.corruption_ppm) {
-            let (row, message) = self.corruption(message);
-            self.coverage.inject(row);
+        if self.random.chance(self.shape.corruption_chance) {
+            let (scenario, message) = self.corruption(message);
+            self.coverage.inject(scenario);
             let index = from * self.nodes() + to;
-            self.corrupted[index] = Some(row);
+            self.corrupted[index] = Some(scenario);
             return Operation::Message(message);
         }
         Operation::Message(message)
     }
 
-    fn corruption(&mut self, message: Bytes) -> (Row, Bytes) {
+    fn corruption(&mut self, message: Bytes) -> (Scenario, Bytes) {
         let length = message.len() as u64;
         let mut bytes = BytesMut::from(&message[..]);
-        match self.random.below(3) {
-            0 => {
+        match self.random.pick(&[Garble::FlipBit, Garble::Truncate, Garble::RaiseVersion]) {
+            Garble::FlipBit => {
                 let at = self.random.below(length) as usize;
                 bytes[at] ^= 1 << self.random.below(8);
-                (Row::F16, bytes.freeze())
+                (Scenario::CorruptMessage, bytes.freeze())
             }
-            1 => {
+            Garble::Truncate => {
                 bytes.truncate(self.random.below(length) as usize);
-                (Row::F16, bytes.freeze())
+                (Scenario::CorruptMessage, bytes.freeze())
             }
-            _ => {
+            Garble::RaiseVersion => {
                 bytes[VERSION] += 1;
-                (Row::F115, bytes.freeze())
+                (Scenario::NewerProtocolVersion, bytes.freeze())
             }
         }
     }
@@ -90,8 +99,8 @@ impl Net {
     /// Counts a channel reset as the reaction to a corrupted message.
     pub(crate) fn note_reset(&mut self, node: usize, peer: usize) {
         let index = peer * self.nodes() + node;
-        if let Some(row) = self.corrupted[index].take() {
-            self.coverage.observe(row);
+        if let Some(scenario) = self.corrupted[index].take() {
+            self.coverage.observe(scenario);
         }
     }
 
@@ -102,7 +111,7 @@ impl Net {
         let is_connected = state.believed[1 - usize::from(from > to)] == Some(epoch);
         if is_connected && state.up && state.epoch == epoch && !blocked && self.endpoints[to].alive
         {
-            self.coverage.observe(Row::F09);
+            self.coverage.observe(Scenario::DuplicateMessage);
             let sum = quorate_consensus::checksum::of(&message);
             self.note(sum ^ (from as u64) << 32 ^ (to as u64) << 40 ^ 1 << 62);
             self.notify(to, Event::Control { peer: id(from), message });
@@ -113,7 +122,7 @@ impl Net {
     pub(super) fn note_order(&mut self, from: usize, to: usize, order: u64) {
         let index = from * self.nodes() + to;
         if order < self.orders[index].1 {
-            self.coverage.meet(Row::F10);
+            self.coverage.inject_and_observe(Scenario::ChannelOvertaken);
         }
         self.orders[index].1 = self.orders[index].1.max(order);
     }
@@ -143,7 +152,7 @@ impl Net {
     ) -> Result<(), PostError> {
         if self.refused[node].is_some() && self.refused[node] == message.get(KIND).copied() {
             self.refused[node] = None;
-            self.coverage.observe(Row::F08);
+            self.coverage.observe(Scenario::MessageRejected);
             return Err(PostError::Full(NodeId(to as u16 + 1)));
         }
         Ok(())

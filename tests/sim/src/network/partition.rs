@@ -6,7 +6,7 @@
 //! as the partition lasted. The transport bounds this delay by closing silent connections.
 
 use super::{Net, NetEvent, Node};
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use quorate_transport_tcp::{BACK_OFF_MAX, CONNECT_TIMEOUT, PEER_TIMEOUT};
 use std::time::Duration;
 
@@ -34,13 +34,13 @@ fn next_retransmission(lost_at: u64, now: u64) -> u64 {
 impl Net {
     /// Blocks a direction. Operations wait, and both channels fail after `noticed_after`, or when
     /// the transport closes them.
-    pub(crate) fn block(&mut self, from: usize, to: usize, noticed_after: u64, row: Row) {
+    pub(crate) fn block(&mut self, from: usize, to: usize, noticed_after: u64, scenario: Scenario) {
         let index = from * self.nodes() + to;
         self.blocked[index] += 1;
         let wait = if self.shape.tcp { nanos(PEER_TIMEOUT) } else { noticed_after };
         for channel in 0..2 {
             let epoch = self.channel(from, to, channel).epoch;
-            self.break_at(self.now + wait, from, to, channel, epoch, row);
+            self.break_at(self.now + wait, from, to, channel, epoch, scenario);
         }
     }
 

@@ -115,7 +115,7 @@ impl World {
     pub(super) fn request(&mut self) {
         let host = self.random.below(HOSTS as u64) as usize;
         let one = self.random_shard();
-        let shards = if self.random.chance(50_000) { 0..self.shards.len() } else { one..one + 1 };
+        let shards = if self.random.percent(5) { 0..self.shards.len() } else { one..one + 1 };
         for shard in shards {
             // No other command of any shard has this value.
             let value = self.next_serial().to_le_bytes().repeat(self.random.pick(&[1, 1, 20]));
@@ -124,7 +124,7 @@ impl World {
             if client.in_flight.len() >= IN_FLIGHT_MAX {
                 continue;
             }
-            if self.random.chance(self.shape.reads_ppm) {
+            if self.random.chance(self.shape.read_chance) {
                 client.read(handle);
             } else {
                 client.write(handle, value, None);

@@ -221,7 +221,7 @@ impl World {
         while slow_task.is_none()
             && let Some(mut task) = scheduler.next_task()
         {
-            if self.random.chance(self.shape.slow_tasks_ppm) {
+            if self.random.chance(self.shape.slow_task_chance) {
                 // The standby thread finds this turn unfinished.
                 *slow_task = Some((task, self.now + self.random.exponential(100 * MS)));
                 self.wake(host);
@@ -230,7 +230,7 @@ impl World {
             Scheduler::run(&mut task);
             scheduler.complete(task);
             busy = true;
-            if self.random.chance(300_000) {
+            if self.random.percent(30) {
                 break;
             }
         }

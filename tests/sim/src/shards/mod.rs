@@ -20,10 +20,10 @@ mod host;
 
 use crate::application::attempt;
 use crate::checks::Checks;
-use crate::coverage::Row;
+use crate::coverage::Scenario;
 use crate::machine::Ledger;
 use crate::network::{Net, NetEvent};
-use crate::random::{Random, mix};
+use crate::random::{Probability, Random, Stream, mix, per_mille};
 use crate::run::Outcome;
 use crate::shape::{MS, Shape};
 use crate::transport::SharedNet;
@@ -41,9 +41,30 @@ const HOSTS: usize = 3;
 /// timer, which would otherwise hide a lost wake-up.
 const LIVENESS_NANOS: u64 = 30_000 * MS;
 
+#[derive(Clone, Copy)]
+enum HostFault {
+    Crash,
+    Pause,
+    BlockLink,
+    BreakChannel,
+    CloseShard,
+}
+
+impl HostFault {
+    const WEIGHTED: [Self; 7] = [
+        Self::Crash,
+        Self::Pause,
+        Self::BlockLink,
+        Self::BreakChannel,
+        Self::CloseShard,
+        Self::CloseShard,
+        Self::CloseShard,
+    ];
+}
+
 /// Draws the options of the replicas, the network and the disks.
 pub(crate) fn draw_shape(seed: u64) -> Shape {
-    let random = &mut Random::split(seed, 31);
+    let random = &mut Random::split(seed, Stream::Shards);
     let mut shape = Shape::draw(seed);
     shape.nodes = HOSTS;
     shape.initial_members = HOSTS;
@@ -51,17 +72,17 @@ pub(crate) fn draw_shape(seed: u64) -> Shape {
     shape.rates = (0..HOSTS).map(|_| random.pick(&shape.rates)).collect();
     shape.skews_ms = (0..HOSTS).map(|_| random.exponential(500)).collect();
     shape.quiesce_after_heartbeats = random.pick(&[1, 2, 2, 8]);
-    shape.slow_tasks_ppm = random.pick(&[0, 2_000, 20_000]);
+    shape.slow_task_chance = per_mille(random.pick(&[0, 2, 20]));
 
     // A link lands one write at a time, and must have time for the heartbeats of all shards.
     shape.net.landing_mean = shape.net.landing_mean.min(10_000);
     // More requests or losses, for each of 20 shards, would make single runs last a minute.
     shape.think_mean = shape.think_mean.max(5 * MS);
-    shape.net.loss_ppm = shape.net.loss_ppm.min(1_000);
+    shape.net.loss_chance = shape.net.loss_chance.min(per_mille(1));
     // The multiplexer relies on contract TC1. Only replicas tolerate these violations of it, as
     // `docs/reference/guarantees.md` states.
-    shape.net.duplicate_ppm = 0;
-    shape.net.corruption_ppm = 0;
+    shape.net.duplicate_chance = Probability::NEVER;
+    shape.net.corruption_chance = Probability::NEVER;
     shape
 }
 
@@ -135,9 +156,9 @@ struct World {
 
 impl World {
     fn new(seed: u64, shape: Shape, trace: bool) -> Self {
-        let mut random = Random::split(seed, 4);
+        let mut random = Random::split(seed, Stream::World);
         let count = random.pick(&[2, 3, 5, 8, 20]);
-        let net = Net::new(HOSTS, shape.net.clone(), Random::split(seed, 3));
+        let net = Net::new(HOSTS, shape.net.clone(), Random::split(seed, Stream::Network));
         Self {
             now: 0,
             events: 0,
@@ -166,7 +187,7 @@ impl World {
         self.log(|| "no more faults will be injected".into());
         self.net.lock().calm();
         self.buggify.stop();
-        self.shape.slow_tasks_ppm = 0;
+        self.shape.slow_task_chance = Probability::NEVER;
         for host in 0..HOSTS {
             self.await_all("has acknowledged a write", |world, shard| world.probe(host, shard))?;
         }
@@ -223,7 +244,8 @@ impl World {
             Event::Request if is_safety_phase => {
                 self.request();
                 // After a long pause, the next request finds its shard quiescent.
-                let mean = if self.random.chance(5_000) { 300 * MS } else { self.shape.think_mean };
+                let mean =
+                    if self.random.chance(per_mille(5)) { 300 * MS } else { self.shape.think_mean };
                 self.schedule_in(mean, Event::Request);
             }
             Event::Fault if is_safety_phase => {
@@ -245,10 +267,10 @@ impl World {
         let is_volatile = self.shape.profile.kind == StorageBackend::Memory;
         let is_bootstrapped = self.shards.iter().all(|shard| shard.checks.committed > 0);
         let may_lose = host == self.fragile && is_bootstrapped;
-        match self.random.below(7) {
+        match self.random.pick(&HostFault::WEIGHTED) {
             // An in-memory log is lost when its replica stops.
-            0 | 4.. if is_volatile && !may_lose => {}
-            0 => {
+            HostFault::Crash | HostFault::CloseShard if is_volatile && !may_lose => {}
+            HostFault::Crash => {
                 self.log(|| format!("host {host} crashes"));
                 self.crash(host);
                 if may_lose && self.shape.loses_data {
@@ -257,21 +279,21 @@ impl World {
                 }
                 self.schedule_in(duration, Event::Start(host));
             }
-            1 => {
+            HostFault::Pause => {
                 self.log(|| format!("host {host} pauses"));
                 self.hosts[host].paused_until = self.now + duration;
             }
-            2 => {
+            HostFault::BlockLink => {
                 self.log(|| format!("host {host} cannot reach host {peer}"));
                 let noticed_after = self.random.exponential(200 * MS);
-                self.net.lock().block(host, peer, noticed_after, Row::F04);
+                self.net.lock().block(host, peer, noticed_after, Scenario::SendOnlyReplica);
                 self.schedule_in(duration, Event::Unblock(host, peer));
             }
-            3 => {
+            HostFault::BreakChannel => {
                 self.log(|| format!("a channel between hosts {host} and {peer} breaks"));
                 self.net.lock().fail(host, peer, self.random.below(2) as usize);
             }
-            _ => {
+            HostFault::CloseShard => {
                 let random_shard = self.random_shard();
                 let shard = self.hosts[host].executing_shard().unwrap_or(random_shard);
                 self.log(|| format!("host {host} closes shard {shard}"));
