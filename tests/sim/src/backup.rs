@@ -21,8 +21,15 @@ pub(crate) struct Backup {
     pub(crate) file: Vec<u8>,
 }
 
+#[derive(Default)]
+pub(crate) struct Backups {
+    /// The newest complete backup.
+    pub(crate) newest: Option<Backup>,
+    download: Option<Download>,
+}
+
 /// A backup in progress.
-pub(crate) struct Download {
+struct Download {
     node: usize,
     handle: Handle,
     /// The highest slot of a write that was acknowledged before it began.
@@ -77,18 +84,18 @@ impl World {
             return;
         }
         let mut wait = self.random.exponential(INTERVAL_NANOS);
-        if let Some(mut download) = self.download.take().or_else(|| self.begin_backup()) {
+        if let Some(mut download) = self.backups.download.take().or_else(|| self.begin_backup()) {
             match download.poll() {
                 Poll::Pending => {
                     self.wake(download.node);
-                    self.download = Some(download);
+                    self.backups.download = Some(download);
                     wait = POLL_NANOS;
                 }
                 Poll::Ready(Ok(())) if download.is_complete() => self.finish_backup(download),
                 Poll::Ready(_) => {}
             }
         }
-        self.schedule(self.now + wait, WorldEvent::Backup);
+        self.queue.schedule(self.now + wait, WorldEvent::Backup);
     }
 
     fn begin_backup(&mut self) -> Option<Download> {
@@ -116,6 +123,6 @@ impl World {
                  before it began"
             ));
         }
-        self.backup = Some(backup);
+        self.backups.newest = Some(backup);
     }
 }

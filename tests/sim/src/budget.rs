@@ -7,21 +7,23 @@
 //!
 //! | guarantee | function |
 //! | --- | --- |
-//! | a minority of disks may be lost, corrupted or replaced | [`World::may_lose`] |
-//! | a disk counts as failed until it is repaired or its replacement votes | [`World::is_intact`] |
-//! | a passive follower counts as failed after a NIC reset | [`World::is_in_doubt`] |
-//! | a membership change needs majorities of old and new voters | [`World::deciders`] |
-//! | all logs may be corrupt if each slot has an intact copy | [`World::do_logs_suffice`] |
+//! | a minority of disks may be lost, corrupted or replaced | [`Budget::may_lose`] |
+//! | a disk is failed until it is repaired or its replacement votes | [`Budget::is_intact`] |
+//! | a passive follower counts as failed after a NIC reset | [`Budget::is_in_doubt`] |
+//! | a membership change needs majorities of old and new voters | [`Budget::deciders`] |
+//! | all logs may be corrupt if each slot has an intact copy | [`Budget::do_logs_suffice`] |
 //! | not covered: old copies, and losses that look like a torn write | [`is_detectable`] |
 //!
 //! The budget must never be adjusted to what the code happens to survive. A run that exceeds the
 //! budget still has to pass: it ends with the recovery procedures in `disaster.rs`.
 
 use crate::medium::{FileCorruption, SimMedium, Survival};
+use crate::members::Members;
 use crate::process::Replica;
 use crate::random::Random;
+use crate::shape::Shape;
 use crate::storage_faults::Stop;
-use crate::world::World;
+use crate::transport::SharedNet;
 use quorate_consensus::{Configuration, Member, NodeId, Slot, ValueKind};
 use quorate_pmem_log::LogReader;
 
@@ -57,24 +59,35 @@ pub(crate) fn is_detectable(kind: FileCorruption, stop: Stop, replica: &Replica)
     kind != FileCorruption::Older || stop != Stop::PowerFailure && !has_lost_end()
 }
 
-impl World {
+/// A read-only view of the parts of the world that decide how much more data may be lost.
+pub(crate) struct Budget<'a> {
+    pub(crate) shape: &'a Shape,
+    pub(crate) replicas: &'a [Replica],
+    pub(crate) members: &'a Members,
+    /// The configuration that the operator has requested, while that request is pending.
+    pub(crate) requested: Option<&'a Configuration>,
+    pub(crate) net: &'a SharedNet,
+    pub(crate) has_durable_machines: bool,
+}
+
+impl Budget<'_> {
     /// Configurations that may still decide a slot: the newest finalized one, every later one in
     /// the log of a replica or on a disk, and the one that the operator has requested.
     #[must_use]
     pub(crate) fn deciders(&self) -> Vec<Configuration> {
-        let Some((slot, settled)) = self.checks.members.newest_finalized() else {
+        let Some((slot, settled)) = self.members.newest_finalized() else {
             return Vec::new();
         };
         let mut all = vec![settled.clone()];
-        all.extend(self.checks.members.chosen_after(slot).cloned());
-        for replica in &self.replicas {
+        all.extend(self.members.chosen_after(slot).cloned());
+        for replica in self.replicas {
             let live = replica.subject().map(|subject| subject.core.configurations());
             let live = live.into_iter().flat_map(|known| known.iter());
             let dead = replica.known.iter().map(|(slot, known)| (*slot, known));
             let behind = live.chain(dead).filter(|(at, _)| at.0 > slot);
             all.extend(behind.map(|(_, known)| known.clone()));
         }
-        all.extend(self.operator.requested().cloned());
+        all.extend(self.requested.cloned());
         all.sort_by_key(|known| (known.id, known.finalized));
         all.dedup();
         all
@@ -90,6 +103,14 @@ impl World {
             && !self.is_in_doubt(replica.index)
     }
 
+    /// Whether `node` counts as failed because its NIC was reset (rule B9).
+    fn is_in_doubt(&self, node: usize) -> bool {
+        self.shape.net.for_epoch
+            && self.replicas[node].subject().is_some_and(|subject| {
+                subject.core.has_writes_in_doubt() || self.net.lock().may_overlook_reset(node)
+            })
+    }
+
     /// Whether `has` selects a majority in every configuration that may still decide a slot.
     #[must_use]
     pub(crate) fn is_majority_of_all(&self, has: impl Fn(Member) -> bool) -> bool {
@@ -100,7 +121,7 @@ impl World {
     /// Whether the failed disks would still be a minority if `node`'s disk failed too.
     #[must_use]
     pub(crate) fn may_lose(&self, node: usize) -> bool {
-        if self.checks.members.newest().is_none() {
+        if self.members.newest().is_none() {
             let initial = &self.replicas[..self.shape.initial_members];
             let failed = initial.iter().filter(|it| it.lost_data || it.index == node).count();
             return 2 * failed < initial.len();
@@ -127,7 +148,7 @@ impl World {
 
         let recovered = log.recovered();
         let first = recovered.first_slot.max(recovered.valid_from).max(store.log_from());
-        let lacks_storage = self.has_durable_machines() && replica.storage.lock().is_none();
+        let lacks_storage = self.has_durable_machines && replica.storage.lock().is_none();
         let has_state = first <= covered.next() && !(lacks_storage && covered > Slot::ZERO);
         (has_state && !recovered.end_lost).then_some(Disk { log, covered })
     }

@@ -109,6 +109,8 @@ pub(crate) struct Clients {
     /// Each time that the newest slot known to the application's clients advanced, with that slot.
     known_slots: Vec<(u64, u64)>,
     pub(crate) all: Vec<Client>,
+    /// Whether the random requests have ended, which happens when the liveness phase begins.
+    pub(crate) is_stopped: bool,
     names: u32,
     /// See [`Shape::reply_budget`].
     pub(crate) reply_budget: Option<usize>,

@@ -119,14 +119,10 @@ impl Cluster {
             Outage::HungDisk => Fault::Stall { node, extra: nanos },
         };
 
-        let index = world.plan.len();
-        world.plan.push(PlannedFault { at: world.now, until: world.now + nanos, fault });
-        world.hit.push(None);
-        world.ended.push(false);
-        world.leader_before.push(None);
-        world.committed_before.push(0);
-        world.begin(index);
-        world.schedule(world.now + nanos, WorldEvent::End(index));
+        let index =
+            world.faults.add(PlannedFault { at: world.now, until: world.now + nanos, fault });
+        world.begin_fault(index);
+        world.queue.schedule(world.now + nanos, WorldEvent::End(index));
     }
 
     /// The hash of all events so far.

@@ -10,7 +10,7 @@ use crate::budget::{index_of, is_majority};
 use crate::random::Random;
 use crate::run::{Remedy, await_condition, leader};
 use crate::shape::MS;
-use crate::successor::Replaced;
+use crate::successor::{Replaced, replace_cluster};
 use crate::world::World;
 use quorate_consensus::Member;
 
@@ -27,14 +27,14 @@ pub(crate) fn settle(world: &mut World, random: &mut Random) {
     world.heal(all);
 
     if !is_owed && is_stalled(world) {
-        match world.replace_cluster(random) {
+        match replace_cluster(world, random) {
             Replaced::Yes => return,
             Replaced::NotNeeded => world.heal(world.core.clone()),
         }
     }
     await_service(world);
     if world.checks.members.newest().is_some() && world.violation.is_none() {
-        world.remedies.insert(Remedy::Wait);
+        world.tally.remedies.insert(Remedy::Wait);
         world.heal_all_members(&[]);
     }
 }
@@ -46,12 +46,12 @@ fn is_service_owed(world: &World) -> bool {
     if !world.shape.disaster && world.shape.members.is_none() {
         return true;
     }
-    let deciders = world.deciders();
+    let deciders = world.budget().deciders();
     let voters = deciders.iter().flat_map(|known| &known.voters);
-    let intact = voters.filter(|voter| world.is_intact(**voter));
+    let intact = voters.filter(|voter| world.budget().is_intact(**voter));
     let intact: Vec<usize> = intact.map(|voter| index_of(voter.node)).collect();
-    let suffices = world.is_majority_of_all(|member| world.is_intact(member))
-        || world.do_logs_suffice(&world.inspect_disks());
+    let suffices = world.budget().is_majority_of_all(|member| world.budget().is_intact(member))
+        || world.budget().do_logs_suffice(&world.budget().inspect_disks());
     deciders.is_empty() || suffices && world.can_exchange_contacts(&intact)
 }
 

@@ -1,7 +1,9 @@
-//! The kinds of events that a run can schedule.
+//! The events of a run, and the queue that orders them.
 
 use crate::network::NetEvent;
 use quorate_consensus::Ballot;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
 /// A scheduled event.
 #[derive(Debug)]
@@ -9,9 +11,9 @@ pub(crate) enum WorldEvent {
     /// A replica takes a turn.
     Step(usize),
     /// The sync thread of a process finishes a step.
-    Sync(usize, u64),
+    Sync { node: usize, epoch: u64 },
     /// The checkpoint worker of a process finishes a step.
-    Checkpoint(usize, u64),
+    Checkpoint { node: usize, epoch: u64 },
     /// A network event.
     Net(NetEvent),
     /// A fault begins.
@@ -19,7 +21,7 @@ pub(crate) enum WorldEvent {
     /// A fault ends.
     End(usize),
     /// A flapping link opens or closes.
-    Flap(usize, bool),
+    Flap { index: usize, opens: bool },
     /// A client may send a request.
     Client(usize),
     /// The next command of a burst is sent.
@@ -42,11 +44,38 @@ pub(crate) enum WorldEvent {
     CheckLeader(Ballot),
 }
 
-/// An event with its time. Events of the same time keep the order in which they were scheduled.
-pub(crate) struct Scheduled {
-    pub(crate) at: u64,
-    pub(crate) order: u64,
-    pub(crate) what: WorldEvent,
+/// The pending events. Those with the same time keep the order in which they were scheduled.
+#[derive(Default)]
+pub(crate) struct EventQueue {
+    pending: BinaryHeap<Reverse<Scheduled>>,
+    scheduled: u64,
+}
+
+impl EventQueue {
+    pub(crate) fn schedule(&mut self, at: u64, what: WorldEvent) {
+        self.scheduled += 1;
+        self.pending.push(Reverse(Scheduled { at, order: self.scheduled, what }));
+    }
+
+    /// Removes the earliest event and returns it with its time, unless that is after `until`.
+    pub(crate) fn pop_until(&mut self, until: u64) -> Option<(u64, WorldEvent)> {
+        if self.pending.peek()?.0.at > until {
+            return None;
+        }
+        let Reverse(Scheduled { at, what, .. }) = self.pending.pop()?;
+        Some((at, what))
+    }
+
+    /// The number of events that have been removed so far.
+    pub(crate) fn processed(&self) -> u64 {
+        self.scheduled - self.pending.len() as u64
+    }
+}
+
+struct Scheduled {
+    at: u64,
+    order: u64,
+    what: WorldEvent,
 }
 
 impl PartialEq for Scheduled {

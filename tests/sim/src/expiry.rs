@@ -20,54 +20,52 @@ const JUMP_MS: i64 = 3_600_000;
 /// Lead that may remain after a reset, while the wrong clocks of some runs drift by a third.
 const LEAD_MS_MAX: i64 = JUMP_MS / 10;
 
-impl World {
-    /// Sets the wall clock of a replica forward, or back.
-    pub(crate) fn set_clock(&mut self, node: usize, milliseconds: i64) {
-        self.log(|| format!("the clock of replica {} jumps by {milliseconds} ms", node + 1));
-        self.replicas[node].wall_off_ms += milliseconds;
-        self.replicas[node].clock_jumped = true;
+/// Sets the wall clock of a replica forward, or back.
+pub(crate) fn set_clock(world: &mut World, node: usize, milliseconds: i64) {
+    world.log(|| format!("the clock of replica {} jumps by {milliseconds} ms", node + 1));
+    world.replicas[node].wall_off_ms += milliseconds;
+    world.replicas[node].clock_jumped = true;
+}
+
+/// Asks the leader, if there is one, to set replicated time back to the clocks.
+pub(crate) fn reset_time(world: &mut World) {
+    world.was_time_reset = true;
+    let Some((_, node)) = leader(world) else { return };
+    if let Some(process) = &world.replicas[node].process {
+        drop(process.handle.reset_time());
+        world.log(|| format!("replica {} is asked to reset the time", node + 1));
+        world.wake(node);
+    }
+}
+
+/// Checks that replicated time is not ahead of every accurate clock, provided that a majority
+/// of clocks is accurate. A clock counts as accurate if it was never set.
+pub(crate) fn check_time(world: &World) -> Result<(), String> {
+    if !world.shape.rates.iter().all(|rate| RATES.contains(rate)) {
+        return Ok(());
     }
 
-    /// Asks the leader, if there is one, to set replicated time back to the clocks.
-    pub(crate) fn reset_time(&mut self) {
-        self.was_time_reset = true;
-        let Some((_, node)) = leader(self) else { return };
-        if let Some(process) = &self.replicas[node].process {
-            drop(process.handle.reset_time());
-            self.log(|| format!("replica {} is asked to reset the time", node + 1));
-            self.wake(node);
-        }
+    let right = world.replicas.iter().filter(|replica| !replica.clock_jumped);
+    let clocks =
+        right.map(|replica| replica.clock(world.now, world.shape.rates[replica.index]).wall_ms);
+    let latest = clocks.max().unwrap_or(u64::MAX);
+    let time_ms = world.ledger.lock().time_ms;
+    if time_ms > latest.saturating_add(TOLERANCE_MS) && were_most_clocks_right(world) {
+        return Err(format!(
+            "T4: replicated time is {} ms ahead of all accurate clocks",
+            time_ms - latest
+        ));
     }
+    Ok(())
+}
 
-    /// Checks that replicated time is not ahead of every accurate clock, provided that a majority
-    /// of clocks is accurate. A clock counts as accurate if it was never set.
-    pub(crate) fn check_time(&self) -> Result<(), String> {
-        if !self.shape.rates.iter().all(|rate| RATES.contains(rate)) {
-            return Ok(());
-        }
-
-        let right = self.replicas.iter().filter(|replica| !replica.clock_jumped);
-        let clocks =
-            right.map(|replica| replica.clock(self.now, self.shape.rates[replica.index]).wall_ms);
-        let latest = clocks.max().unwrap_or(u64::MAX);
-        let time_ms = self.ledger.lock().time_ms;
-        if time_ms > latest.saturating_add(TOLERANCE_MS) && self.were_most_clocks_right() {
-            return Err(format!(
-                "T4: replicated time is {} ms ahead of all accurate clocks",
-                time_ms - latest
-            ));
-        }
-        Ok(())
-    }
-
-    /// Whether the clocks of a majority were right in every configuration so far.
-    fn were_most_clocks_right(&self) -> bool {
-        let is_right = |voter: Member| !self.replicas[index_of(voter.node)].clock_jumped;
-        let deciders = self.deciders();
-        let former = self.former.iter().flat_map(|former| former.checks.members.all());
-        let mut all = self.checks.members.all().chain(former).chain(&deciders);
-        all.all(|configuration| is_majority(configuration, is_right))
-    }
+/// Whether the clocks of a majority were right in every configuration so far.
+fn were_most_clocks_right(world: &World) -> bool {
+    let is_right = |voter: Member| !world.replicas[index_of(voter.node)].clock_jumped;
+    let deciders = world.budget().deciders();
+    let former = world.former.iter().flat_map(|former| former.checks.members.all());
+    let mut all = world.checks.members.all().chain(former).chain(&deciders);
+    all.all(|configuration| is_majority(configuration, is_right))
 }
 
 /// How the wall clocks are set before the lock is taken.
@@ -87,11 +85,11 @@ pub(crate) fn check_lock(world: &mut World) {
     let jumps = [ClockJump::AllBack, ClockJump::LeaderForward, ClockJump::None];
     match Random::split(world.hash, Stream::ClockJump).pick(&jumps) {
         ClockJump::AllBack => {
-            (0..world.shape.nodes).for_each(|node| world.set_clock(node, -JUMP_MS))
+            (0..world.shape.nodes).for_each(|node| set_clock(world, node, -JUMP_MS))
         }
         ClockJump::LeaderForward => {
             if let Some((_, leader)) = leader(world) {
-                world.set_clock(leader, JUMP_MS);
+                set_clock(world, leader, JUMP_MS);
             }
         }
         ClockJump::None => {}
@@ -140,7 +138,7 @@ pub(crate) fn check_lock(world: &mut World) {
 /// replicas. The leader hears from all of those, so rule T6 must set the time back to them.
 fn is_ahead_of_majority(world: &World) -> bool {
     let (_, time_ms) = world.ledger.lock().newest_time_ms;
-    world.is_majority_of_all(|voter| {
+    world.budget().is_majority_of_all(|voter| {
         let node = index_of(voter.node);
         let wall_ms = world.replicas[node].clock(world.now, world.shape.rates[node]).wall_ms;
         world.core.contains(&node) && time_ms as i64 - wall_ms as i64 > LEAD_MS_MAX
@@ -151,7 +149,7 @@ fn is_ahead_of_majority(world: &World) -> bool {
 fn check_reset(world: &mut World, node: usize) {
     let limit = world.now + 10_000 * MS + 60 * world.shape.election_max;
     loop {
-        world.reset_time();
+        reset_time(world);
         world.run_until(world.now + world.shape.election_max);
         let process = world.replicas[node].process.as_ref();
         let lead_ms = process.map_or(0, |process| process.node.status().time_skew_ms);

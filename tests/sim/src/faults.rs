@@ -2,13 +2,14 @@
 
 use crate::budget::node_id;
 use crate::coverage::Scenario;
+use crate::expiry;
 use crate::medium::Survival;
 use crate::plan::{Fault, Partition, PlannedFault, Victim};
-use crate::process::Process;
+use crate::random::percent;
 use crate::service::StorageError;
 use crate::shape::MS;
 use crate::world::{World, WorldEvent};
-use quorate_consensus::{Configuration, NodeId};
+use quorate_consensus::{Configuration, NodeId, Slot};
 use quorate_pmem_log::StorageBackend;
 use quorate_replica::Problem;
 
@@ -31,13 +32,13 @@ impl World {
     }
 
     /// Starts a fault.
-    pub(crate) fn begin(&mut self, index: usize) {
+    pub(crate) fn begin_fault(&mut self, index: usize) {
         if !self.core.is_empty() {
             // No new faults in the liveness phase.
             return;
         }
-        let PlannedFault { fault, until, .. } = self.plan[index].clone();
-        self.committed_before[index] = self.checks.committed;
+        let PlannedFault { fault, until, .. } = self.faults[index].planned.clone();
+        self.faults[index].committed_before = self.checks.committed;
         self.log(|| format!("fault {index} begins: {fault:?}"));
 
         match fault {
@@ -48,7 +49,7 @@ impl World {
                     self.coverage.inject(Scenario::LeaderCrash);
                 }
                 self.crash(node, survival);
-                self.hit[index] = Some(node);
+                self.faults[index].hit = Some(node);
             }
             Fault::CrashWithin { node, operations } => {
                 self.coverage.inject(Scenario::CrashBeforeSync);
@@ -61,14 +62,14 @@ impl World {
                     self.note_crash(node, survival);
                     self.crash(node, survival);
                     let at = until + self.random.below(100 * MS);
-                    self.schedule(at, WorldEvent::Restart(node));
+                    self.queue.schedule(at, WorldEvent::Restart(node));
                 }
                 self.coverage.observe(Scenario::ClusterCrash);
             }
             Fault::Wipe { node }
             | Fault::Corruption { node, .. }
             | Fault::CorruptFile { node, .. }
-                if !self.may_lose(node) => {}
+                if !self.budget().may_lose(node) => {}
             Fault::Wipe { node } => {
                 self.coverage.inject(Scenario::DiskReplaced);
                 self.wipe(node);
@@ -81,11 +82,11 @@ impl World {
                 // Long parts of the logs are equal, so the same seed corrupts the same place.
                 let seed = self.random.word();
                 for node in (first..self.shape.nodes).chain(0..first) {
-                    if self.may_lose(node) && self.corruption(node, kind, seed) {
-                        self.hit[index] = Some(node);
+                    if self.budget().may_lose(node) && self.corruption(node, kind, seed) {
+                        self.faults[index].hit = Some(node);
                     }
                 }
-                if self.hit[index].is_some() {
+                if self.faults[index].hit.is_some() {
                     self.coverage.inject(Scenario::MinorityCorruption);
                 }
             }
@@ -107,9 +108,9 @@ impl World {
                 self.coverage.inject(Scenario::ReplicaStaysOffline);
                 self.crash(node, Survival::Everything);
             }
-            Fault::FailOnCommit { .. } => self.fail_on_commit = Some(index),
-            Fault::ResetNic { .. } => self.reset_on_commit = Some(index),
-            Fault::FailOnChange { .. } => self.operator.fail_on_change = Some(index),
+            Fault::FailOnCommit { .. } => self.faults.fail_on_commit = Some(index),
+            Fault::ResetNic { .. } => self.faults.reset_on_commit = Some(index),
+            Fault::FailOnChange { .. } => self.faults.fail_on_change = Some(index),
             Fault::Refuse { node, kind } => {
                 self.coverage.inject(Scenario::MessageRejected);
                 self.with_net(|net| net.refuse_once(node, kind));
@@ -124,7 +125,7 @@ impl World {
                     .is_some_and(|subject| subject.core.commit_slot().0 < self.checks.committed);
                 if behind {
                     self.coverage.inject(Scenario::LaggingStarCenter);
-                    self.hit[index] = Some(node);
+                    self.faults[index].hit = Some(node);
                 }
                 for (from, to) in others {
                     self.with_net(|net| net.block(from, to, 20 * MS, Scenario::StarPartition));
@@ -155,7 +156,7 @@ impl World {
                 }
                 self.replicas[node].paused = true;
                 self.replicas[node].step_at = u64::MAX;
-                self.hit[index] = Some(node);
+                self.faults[index].hit = Some(node);
             }
             Fault::Slow { node, factor } => {
                 self.coverage.inject(Scenario::SlowReplica);
@@ -167,8 +168,9 @@ impl World {
                     Partition::Isolate { node, .. } => self.resolve(*node),
                     Partition::Blocked(_) => None,
                 };
-                self.hit[index] = node;
-                self.leader_before[index] = self.leader().filter(|leader| Some(*leader) != node);
+                self.faults[index].hit = node;
+                self.faults[index].leader_before =
+                    self.leader().filter(|leader| Some(*leader) != node);
                 let notice = self.random.pick(&[20 * MS, 200 * MS, 2_000 * MS]);
                 let notice = if self.shape.lease_storms { MS } else { notice };
                 for (from, to) in self.blocked_by(&shape, node) {
@@ -183,8 +185,8 @@ impl World {
             }
             Fault::Flap { period, .. } => {
                 self.coverage.inject(Scenario::FlappingLink);
-                self.schedule(self.now, WorldEvent::Flap(index, false));
-                self.schedule(self.now + period, WorldEvent::Flap(index, true));
+                self.queue.schedule(self.now, WorldEvent::Flap { index, opens: false });
+                self.queue.schedule(self.now + period, WorldEvent::Flap { index, opens: true });
             }
             Fault::Delay { a, b, extra } => {
                 self.coverage.inject(Scenario::SlowLink);
@@ -198,7 +200,7 @@ impl World {
                 let Some(node) = self.resolve(node) else { return };
                 self.coverage.inject(Scenario::DiskStall);
                 self.replicas[node].stall = extra;
-                self.hit[index] = Some(node);
+                self.faults[index].hit = Some(node);
             }
             Fault::SyncError { node } => {
                 self.coverage.inject(Scenario::SyncError);
@@ -214,9 +216,9 @@ impl World {
                 } else {
                     Scenario::ClockJumpForward
                 });
-                self.set_clock(node, milliseconds);
+                expiry::set_clock(self, node, milliseconds);
                 // An operator may do this at any time, even needlessly or during other faults.
-                self.reset_time();
+                expiry::reset_time(self);
             }
         }
     }
@@ -242,25 +244,91 @@ impl World {
         }
     }
 
+    /// Fails the leader at `node`, with some probability, if no other replica has learned of
+    /// `commit`.
+    pub(crate) fn maybe_fail_after_commit(&mut self, node: usize, commit: Slot) {
+        let Some(index) = self.faults.fail_on_commit else { return };
+        let others = self.replicas.iter().filter(|replica| replica.index != node);
+        let others: Vec<_> = others.filter_map(|replica| Some(replica.subject()?.core)).collect();
+        let known = others.iter().map(|core| core.commit_slot()).max();
+        let alone = known < Some(commit) && !self.replicas[node].lost_data;
+        // This case is the most likely to find a bug: another replica holds a value of an older
+        // ballot in the same slot and may return for the next election.
+        let ballot = self.replicas[node].subject().map(|subject| subject.core.ballot());
+        let rival =
+            others.iter().any(|core| core.last_slot() >= commit && Some(core.vote().0) < ballot);
+        let chance = percent(if rival { 90 } else { 20 });
+        if alone && self.core.is_empty() && self.random.chance(chance) {
+            self.fail_after_commit(index, node);
+        }
+    }
+
+    /// Called when `leader` has committed a slot. Carries out a planned [`Fault::ResetNic`] if a
+    /// NIC has yet to place one of the leader's writes, and the fault budget allows losing that
+    /// write.
+    pub(crate) fn maybe_reset_nic(&mut self, leader: usize) {
+        let Some(index) = self.faults.reset_on_commit.filter(|_| self.core.is_empty()) else {
+            return;
+        };
+        let Fault::ResetNic { isolates, all } = self.faults[index].planned.fault else { return };
+        let has_unplaced = |node: &usize| self.net.lock().has_unplaced_write(leader, *node);
+        let followers = (0..self.shape.nodes).filter(|node| *node != leader);
+        let Some(first) = followers.clone().find(has_unplaced) else { return };
+        // While the leader has all the data, the NICs of all other replicas may be reset together.
+        let voters = self.budget().deciders().into_iter().flat_map(|it| it.voters.clone());
+        let is_whole =
+            voters.collect::<Vec<_>>().into_iter().all(|voter| self.budget().is_intact(voter));
+        let nodes: Vec<usize> = if all && is_whole {
+            followers.collect()
+        } else if self.budget().may_lose(first) {
+            vec![first]
+        } else {
+            return;
+        };
+
+        self.faults.reset_on_commit = None;
+        for node in nodes {
+            self.log(|| format!("fault {index}: the NIC of replica {} is reset", node + 1));
+            // A record that no row has confirmed yet is not a vote, and now it never becomes one.
+            self.passive_votes.discard_ring(node);
+            self.with_net(|net| net.reset_nic(node));
+        }
+        if isolates {
+            self.with_net(|net| net.drop_in_flight(leader));
+            self.cut_off(leader);
+            self.faults[index].hit = Some(leader);
+        }
+    }
+
+    /// Repairs the storage of `node`, and restarts it if that has failed, as an operator would.
+    pub(crate) fn repair_storage(&mut self, node: usize) {
+        let error = std::mem::take(&mut *self.replicas[node].storage_error.lock());
+        if error == StorageError::Returned {
+            self.coverage.observe(Scenario::StateMachineStorageError);
+            self.crash(node, Survival::Everything);
+            self.restart(node);
+        }
+    }
+
     /// Crashes or isolates the leader right after it learned that a slot is committed.
-    pub(crate) fn fail_after_commit(&mut self, index: usize, node: usize) {
+    fn fail_after_commit(&mut self, index: usize, node: usize) {
         let PlannedFault { until, fault: Fault::FailOnCommit { partition_at }, .. } =
-            self.plan[index].clone()
+            self.faults[index].planned.clone()
         else {
             return;
         };
         self.log(|| format!("fault {index}: replica {} fails after a commit", node + 1));
-        self.fail_on_commit = None;
+        self.faults.fail_on_commit = None;
         self.coverage.inject(Scenario::LeaderCrash);
         self.with_net(|net| net.drop_in_flight(node));
         if self.shape.profile.kind == StorageBackend::Memory {
             self.cut_off(node);
-            self.hit[index] = Some(node);
+            self.faults[index].hit = Some(node);
         } else {
             self.note_crash(node, Survival::Everything);
             self.crash(node, Survival::Everything);
             let at = until.min(self.now + 4 * self.shape.election_max);
-            self.schedule(at.max(self.now + 1), WorldEvent::Restart(node));
+            self.queue.schedule(at.max(self.now + 1), WorldEvent::Restart(node));
         }
         let partition = |item: &PlannedFault| {
             item.at == partition_at
@@ -269,17 +337,17 @@ impl World {
                     Fault::Partition { scenario: Scenario::ReceiveOnlyReplica, .. }
                 )
         };
-        if let Some(partition) = self.plan.iter().position(partition) {
-            self.end(partition);
+        if let Some(partition) = self.faults.find(partition) {
+            self.end_fault(partition);
         }
     }
 
     /// A membership change is in the log of the leader only: crash or isolate it now.
     pub(crate) fn fail_on_change(&mut self, node: usize, change: &Configuration) {
-        let Some(index) = self.operator.fail_on_change.take() else { return };
-        let Fault::FailOnChange { crashes } = self.plan[index].fault else { return };
+        let Some(index) = self.faults.fail_on_change.take() else { return };
+        let Fault::FailOnChange { crashes } = self.faults[index].planned.fault else { return };
         self.log(|| format!("fault {index}: replica {} fails with a membership change", node + 1));
-        self.hit[index] = Some(node);
+        self.faults[index].hit = Some(node);
         if self.shape.focus.bridges {
             self.bridge(node, change);
         } else if crashes {
@@ -313,7 +381,7 @@ impl World {
     }
 
     /// Blocks all links of `node`.
-    pub(crate) fn cut_off(&mut self, node: usize) {
+    fn cut_off(&mut self, node: usize) {
         for other in (0..self.shape.nodes).filter(|other| *other != node) {
             self.with_net(|net| {
                 net.block(node, other, 20 * MS, Scenario::LeaderIsolated);
@@ -343,16 +411,16 @@ impl World {
     }
 
     /// Ends a fault. Replicas that the liveness phase left broken remain so.
-    pub(crate) fn end(&mut self, index: usize) {
-        if std::mem::replace(&mut self.ended[index], true) {
+    pub(crate) fn end_fault(&mut self, index: usize) {
+        if !self.faults.end(index) {
             return;
         }
-        let PlannedFault { fault, at, .. } = self.plan[index].clone();
+        let PlannedFault { fault, at, .. } = self.faults[index].planned.clone();
 
-        let hit = self.hit[index];
+        let hit = self.faults[index].hit;
 
         // These faults must not prevent progress.
-        let progressed = self.checks.committed > self.committed_before[index];
+        let progressed = self.checks.committed > self.faults[index].committed_before;
 
         let survived = match &fault {
             Fault::Delay { .. } => Some(Scenario::SlowLink),
@@ -390,16 +458,11 @@ impl World {
             }
             Fault::Gone { .. } | Fault::Refuse { .. } | Fault::RememberDisk { .. } => {}
             Fault::FailOnCommit { .. } | Fault::ResetNic { .. } => {
-                self.fail_on_commit.take_if(|armed| *armed == index);
-                self.reset_on_commit.take_if(|armed| *armed == index);
                 if let Some(node) = hit {
                     self.unblock_all(node);
                 }
             }
             Fault::FailOnChange { crashes } => {
-                if self.operator.fail_on_change == Some(index) {
-                    self.operator.fail_on_change = None;
-                }
                 if self.shape.focus.bridges {
                     self.replicas.iter_mut().for_each(|replica| replica.stall = 0);
                 }
@@ -447,11 +510,11 @@ impl World {
                     self.unblock(from, to);
                 }
                 let long = self.now - at >= 2 * self.shape.election_max;
-                let before = self.leader_before[index].filter(|leader| Some(*leader) != hit);
+                let before = self.faults[index].leader_before.filter(|leader| Some(*leader) != hit);
                 if before.is_some() && hit.is_some() && before == self.leader() && long {
                     self.coverage.inject(Scenario::IsolatedReplicaReturns);
                     let at = self.now + 2 * self.shape.election_max;
-                    self.schedule(at, WorldEvent::CheckReturn(index));
+                    self.queue.schedule(at, WorldEvent::CheckReturn(index));
                 }
             }
             Fault::Clog { pairs, scenario } => {
@@ -484,7 +547,9 @@ impl World {
 
     /// Some time after an isolated replica returned: checks that the leader is unchanged.
     pub(crate) fn check_return(&mut self, index: usize) {
-        if self.leader_before[index].is_some() && self.leader_before[index] == self.leader() {
+        if self.faults[index].leader_before.is_some()
+            && self.faults[index].leader_before == self.leader()
+        {
             self.coverage.observe(Scenario::IsolatedReplicaReturns);
         }
     }
@@ -498,22 +563,13 @@ impl World {
 
     /// Restarts a replica whose log failed, as an operator would.
     pub(crate) fn replace_failed_log(&mut self, node: usize) {
-        if self.has_failed_log(node) {
+        if self.replicas[node].has_failed_log() {
             if self.replicas[node].medium.control().failed().sync {
                 self.coverage.observe(Scenario::SyncError);
             }
             self.crash(node, Survival::Subset);
             self.restart(node);
         }
-    }
-
-    /// Whether the log of a running replica failed. Its disk lacks what it received since.
-    pub(crate) fn has_failed_log(&self, node: usize) -> bool {
-        // The replica reports this even before its cluster is bootstrapped.
-        let asks = |process: &Process| {
-            matches!(process.node.status().problem, Some(Problem::LogFailed { .. }))
-        };
-        self.replicas[node].process.as_ref().is_some_and(asks)
     }
 
     /// Resumes a paused process.
@@ -525,15 +581,15 @@ impl World {
     }
 
     /// Opens or blocks a flapping link.
-    pub(crate) fn flap(&mut self, index: usize, open: bool) {
+    pub(crate) fn flap(&mut self, index: usize, opens: bool) {
         let PlannedFault { fault: Fault::Flap { a, b, period }, until, .. } =
-            self.plan[index].clone()
+            self.faults[index].planned.clone()
         else {
             return;
         };
         let in_core = self.core.contains(&a) && self.core.contains(&b);
         for (from, to) in [(a, b), (b, a)] {
-            if open {
+            if opens {
                 self.unblock(from, to);
             } else if !in_core {
                 self.with_net(|net| net.block(from, to, 20 * MS, Scenario::FlappingLink));
@@ -542,7 +598,7 @@ impl World {
         // The link must be open at the end.
         let next = self.now + 2 * period;
         if next < until && !in_core {
-            self.schedule(next, WorldEvent::Flap(index, open));
+            self.queue.schedule(next, WorldEvent::Flap { index, opens });
         }
     }
 }

@@ -19,11 +19,11 @@ impl World {
         if self.shape.focus.partitions {
             return Some((0..self.shape.initial_members).collect());
         }
-        let deciders = self.deciders();
+        let deciders = self.budget().deciders();
         let mut voters: Vec<Member> = deciders.iter().flat_map(|it| it.voters.clone()).collect();
         voters.sort_unstable();
         voters.dedup();
-        voters.retain(|voter| self.is_intact(*voter));
+        voters.retain(|voter| self.budget().is_intact(*voter));
         random.shuffle(&mut voters);
         let is_enough = |some: &[Member]| {
             deciders.iter().all(|known| is_majority(known, |member| some.contains(&member)))
@@ -55,7 +55,7 @@ impl World {
         let names: Vec<usize> = core.iter().map(|node| node + 1).collect();
         self.log(|| format!("the faults of replicas {names:?} are healed"));
         self.core.clone_from(&core);
-        self.clients_active = false;
+        self.clients.is_stopped = true;
         self.with_net(|net| net.calm());
         self.buggify.stop();
         for &a in &core {
@@ -82,7 +82,7 @@ impl World {
 
     /// The replicas that have run, or that appear in a configuration.
     pub(crate) fn replicas_in_use(&self) -> Vec<usize> {
-        let deciders = self.deciders();
+        let deciders = self.budget().deciders();
         let is_used = |node: &usize| {
             self.replicas[*node].incarnation.is_some()
                 || deciders.iter().any(|known| known.names(node_id(*node)))
@@ -117,9 +117,11 @@ impl World {
             }
             // The operator has to help if every member that a replica knew was replaced while it
             // was offline.
-            if leader.is_some_and(|leader| leader != node && !self.has_contact(node, leader)) {
+            if leader.is_some_and(|leader| {
+                leader != node && !self.replicas[node].has_contact(leader, &self.shape)
+            }) {
                 match self.shape.profile.kind {
-                    StorageBackend::Memory if !self.may_lose(node) => continue,
+                    StorageBackend::Memory if !self.budget().may_lose(node) => continue,
                     StorageBackend::Memory => self.wipe(node),
                     _ => self.crash(node, Survival::Everything),
                 }
@@ -143,7 +145,7 @@ impl World {
     /// A current or `added` voter whose disk does not count in the newest configuration.
     fn voter_without_vote(&self, added: &[usize]) -> Option<NodeId> {
         let (_, current) = self.checks.members.newest()?;
-        let failed = current.voters.iter().find(|voter| !self.is_intact(**voter));
+        let failed = current.voters.iter().find(|voter| !self.budget().is_intact(**voter));
         let is_voter = |node: &NodeId| current.voters.iter().any(|voter| voter.node == *node);
         let absent = added.iter().map(|node| node_id(*node)).find(|node| !is_voter(node));
         failed.map(|voter| voter.node).or(absent)
@@ -176,7 +178,7 @@ impl World {
         drop(process.handle.change_members(change));
         self.wake(leader);
         if is_replacement {
-            self.remedies.insert(Remedy::Replace);
+            self.tally.remedies.insert(Remedy::Replace);
         }
     }
 
@@ -207,10 +209,12 @@ impl World {
         let writer = self.clients.add(random.pick(&members));
         await_condition(self, |world| {
             world.keep_writing(writer);
-            let is_quiet = !world.has_diverged(node) || leader(world)?.1 == node;
+            let is_quiet = !world.replicas[node].has_diverged() || leader(world)?.1 == node;
             is_quiet.then(|| format!("D2: the corrupted replica {} serves or leads", node + 1))
         });
-        if let Some(other) = members.iter().find(|it| **it != node && self.has_diverged(**it)) {
+        if let Some(other) =
+            members.iter().find(|it| **it != node && self.replicas[**it].has_diverged())
+        {
             return self.fail(format!(
                 "D2: replica {} diverged although its state was not corrupted",
                 other + 1
@@ -235,16 +239,12 @@ impl World {
                 drop(process.handle.rebuild());
                 world.wake(node);
             }
-            (restart_in.is_some() || world.has_diverged(node))
+            (restart_in.is_some() || world.replicas[node].has_diverged())
                 .then(|| format!("D3: the rebuild of replica {} does not finish", node + 1))
         });
-        self.remedies.insert(Remedy::Rebuild);
+        self.tally.remedies.insert(Remedy::Rebuild);
         // This compares the digests of all replicas, after a write at each.
         converge_once(self);
-    }
-
-    fn has_diverged(&self, node: usize) -> bool {
-        self.replicas[node].process.as_ref().is_some_and(|it| it.node.status().diverged)
     }
 
     /// Lets `client` write, unless it waits for an answer. Returns the number of the command.
@@ -265,26 +265,11 @@ impl World {
     /// restart. They need new contacts at their next start.
     #[must_use]
     pub(crate) fn lacking_contacts(&self, core: &[usize]) -> Vec<usize> {
-        let has_all = |a: &usize| core.iter().all(|b| a == b || self.has_contact(*a, *b));
-        let may_forget = |node: usize| self.shape.members.is_some() && self.has_failed_log(node);
+        let has_all = |a: &usize| {
+            core.iter().all(|b| a == b || self.replicas[*a].has_contact(*b, &self.shape))
+        };
+        let may_forget =
+            |node: usize| self.shape.members.is_some() && self.replicas[node].has_failed_log();
         core.iter().copied().filter(|node| !has_all(node) || may_forget(*node)).collect()
-    }
-
-    /// Whether replica `a` has the address of replica `b`.
-    fn has_contact(&self, a: usize, b: usize) -> bool {
-        let replica = &self.replicas[a];
-        match replica.subject() {
-            // The configurations count, not the peers: a peer may be temporary.
-            Some(subject) => {
-                let mut known = subject.core.configurations().iter();
-                known.any(|(_, known)| known.names(node_id(b)))
-            }
-            None => {
-                let mut durable =
-                    replica.known.iter().filter(|(at, _)| *at <= replica.known_durable);
-                durable.any(|(_, known)| known.names(node_id(b)))
-                    || replica.known.is_empty() && replica.known_peers(&self.shape).contains(&b)
-            }
-        }
     }
 }

@@ -167,7 +167,7 @@ impl Maintenance<'_> {
     /// write in between.
     fn transfer_after_catch_up(&mut self) -> Checked {
         let Some(target) = self.pick_follower() else { return Ok(()) };
-        if self.world.may_lose(target) {
+        if self.world.budget().may_lose(target) {
             let others: Vec<usize> =
                 self.members.iter().copied().filter(|node| *node != target).collect();
             for &other in &others {
@@ -256,7 +256,7 @@ impl Maintenance<'_> {
         for _ in 0..self.random.between(1, 2) {
             if let Some(node) = self.pick_follower()
                 && !self.receivers.contains(&node)
-                && self.world.may_lose(node)
+                && self.world.budget().may_lose(node)
             {
                 self.lose_state(node);
             }
@@ -266,7 +266,7 @@ impl Maintenance<'_> {
 
     fn replace_member(&mut self) -> Checked {
         let Some(node) = self.pick_follower() else { return Ok(()) };
-        if !self.world.may_lose(node) {
+        if !self.world.budget().may_lose(node) {
             return Ok(());
         }
         self.receivers.push(node);
@@ -375,7 +375,7 @@ impl Maintenance<'_> {
         let Some(transfer) = self.receivers.iter().find_map(receiving) else { return };
         self.planned_fault = None;
         let source = index_of(transfer.peer);
-        let is_spare = fault == SourceFault::Hang || self.world.may_lose(source);
+        let is_spare = fault == SourceFault::Hang || self.world.budget().may_lose(source);
         if !is_spare || self.receivers.contains(&source) || self.healthy_members().len() < 2 {
             return;
         }
@@ -401,8 +401,8 @@ impl Maintenance<'_> {
             let Some(process) = &mut replica.process else { continue };
             process.tasks.hurry();
             if process.checkpointing {
-                let step = WorldEvent::Checkpoint(node, process.epoch);
-                self.world.schedule(self.world.now, step);
+                let step = WorldEvent::Checkpoint { node, epoch: process.epoch };
+                self.world.queue.schedule(self.world.now, step);
             }
             self.world.wake(node);
         }

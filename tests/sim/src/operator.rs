@@ -7,9 +7,11 @@
 //! that.
 
 use crate::budget::{index_of, node_id};
-use crate::coverage::Scenario;
+use crate::checks::Checks;
+use crate::coverage::{Coverage, Scenario};
 use crate::medium::Survival;
-use crate::process::Process;
+use crate::members::Members;
+use crate::process::{Process, Replica};
 use crate::random::Random;
 use crate::shape::{MS, MembersShape};
 use crate::world::{World, WorldEvent};
@@ -60,8 +62,6 @@ pub(crate) struct Operator {
     open: Vec<Open>,
     /// Replicas with an empty disk and the node ID of a voter.
     replaced_voters: Vec<usize>,
-    /// The fault to start at the next membership change.
-    pub(crate) fail_on_change: Option<usize>,
     /// Number of completed leadership transfers.
     pub(crate) transfers: u64,
     /// Number of rejected changes.
@@ -76,7 +76,6 @@ impl Operator {
             in_flight: None,
             open: Vec::new(),
             replaced_voters: Vec::new(),
-            fail_on_change: None,
             transfers: 0,
             refused: 0,
         }
@@ -99,6 +98,40 @@ impl Operator {
     /// Counts `scenario` as observed when `slot` is decided.
     pub(crate) fn await_decision(&mut self, slot: Slot, scenario: Scenario) {
         self.open.push(Open { slot, scenario, removed: None });
+    }
+
+    /// Counts the scenarios whose slots are decided.
+    pub(crate) fn settle_scenarios(
+        &mut self,
+        checks: &Checks,
+        replicas: &[Replica],
+        leader: Option<usize>,
+        coverage: &mut Coverage,
+    ) {
+        let settled = checks.members.newest_finalized().map_or(0, |(slot, _)| slot);
+        for open in std::mem::take(&mut self.open) {
+            let over = match open.scenario {
+                Scenario::LeaderRemovesItself => {
+                    settled >= open.slot.0 && leader.is_some() && leader != open.removed
+                }
+                Scenario::ReplacementWithSlowMember => settled >= open.slot.0,
+                _ => checks.committed >= open.slot.0,
+            };
+            if over {
+                coverage.observe(open.scenario);
+            } else {
+                self.open.push(open);
+            }
+        }
+        for node in std::mem::take(&mut self.replaced_voters) {
+            // The replica must learn its cluster without voting.
+            let votes = replicas[node].subject().map(|subject| subject.core.votes());
+            match votes {
+                Some(false) => coverage.observe(Scenario::EmptyDiskReusesNodeId),
+                Some(true) => {}
+                None => self.replaced_voters.push(node),
+            }
+        }
     }
 
     /// Records that a voter's disk was replaced by an empty one.
@@ -146,8 +179,9 @@ impl World {
         }
 
         let wait = self.operator.random.exponential(shape.step_mean) + MS;
-        self.schedule(self.now + wait, WorldEvent::Operate);
-        self.settle_scenarios();
+        self.queue.schedule(self.now + wait, WorldEvent::Operate);
+        let leader = self.leader();
+        self.operator.settle_scenarios(&self.checks, &self.replicas, leader, &mut self.coverage);
         if !self.take_answer() {
             return;
         }
@@ -198,7 +232,7 @@ impl World {
         let current = current.clone();
         let Some((step, change)) = self.draw_change(&current, shape) else { return };
 
-        let configuration = self.target_of(&current, &change);
+        let configuration = target_of(&current, &change, &self.replicas);
         let votes = |node: NodeId| configuration.voters.iter().any(|member| member.node == node);
         let left = current.voters.iter().copied().filter(|member| !votes(member.node));
         let dead = left.filter(|member| self.replicas[index_of(member.node)].process.is_none());
@@ -224,28 +258,6 @@ impl World {
             Some(InFlight { node, request: Request::Change(pending, target) });
         self.log(|| format!("the operator asks replica {} to {step:?}: {change:?}", node + 1));
         self.wake(node);
-    }
-
-    /// The configuration that `change` makes of `current`, as far as the operator can predict it.
-    fn target_of(&self, current: &Configuration, change: &Change) -> Configuration {
-        let member = |node: &NodeId| {
-            let mut named =
-                current.voters.iter().copied().filter(|_| !change.readmit.contains(node));
-            let here = self.replicas[index_of(*node)].member();
-            named.find(|member| member.node == *node).unwrap_or(here)
-        };
-        let voters: Vec<Member> = change.voters.iter().map(member).collect();
-        let learner = |node: &NodeId| Member { node: *node, ..Member::default() };
-        let mut learners: Vec<Member> = change.learners.iter().map(learner).collect();
-        learners.sort_unstable();
-        let finalized = false;
-        Configuration {
-            learners,
-            protocol: current.protocol,
-            application_version: current.application_version,
-            finalized,
-            ..Configuration::of_voters(current.id + 1, voters)
-        }
     }
 
     fn draw_change(
@@ -278,7 +290,7 @@ impl World {
             .voters
             .iter()
             .copied()
-            .filter(|member| !self.is_intact(*member))
+            .filter(|member| !self.budget().is_intact(*member))
             .map(|member| member.node)
             .collect();
         let dead: Vec<NodeId> = voters
@@ -357,14 +369,16 @@ impl World {
 
     /// Starts a future member with the addresses of some current members.
     fn prepare(&mut self, node: usize, members: &[NodeId]) {
-        if self.replicas[node].process.is_some() && self.has_contact_among(node, members) {
+        if self.replicas[node].process.is_some()
+            && self.replicas[node].has_contact_among(members, &self.shape)
+        {
             return;
         }
         if self.replicas[node].process.is_some() {
             self.stop(node);
         }
         let again = self.replicas[node].incarnation.is_some();
-        if again && self.operator.random.percent(50) && self.may_lose(node) {
+        if again && self.operator.random.percent(50) && self.budget().may_lose(node) {
             self.wipe(node);
         }
         self.start_with_contacts(node, members);
@@ -382,23 +396,11 @@ impl World {
         self.restart(node);
     }
 
-    /// Whether the replica at `node` has the address of any of `members`.
-    fn has_contact_among(&self, node: usize, members: &[NodeId]) -> bool {
-        let replica = &self.replicas[node];
-        match replica.subject() {
-            Some(subject) => subject.core.peer_nodes().any(|peer| members.contains(&peer)),
-            None => {
-                let contacts = replica.known_peers(&self.shape);
-                contacts.into_iter().any(|other| members.contains(&node_id(other)))
-            }
-        }
-    }
-
     /// Stops the process at `node`. Its disk remains, unless the log is in memory.
     fn stop(&mut self, node: usize) {
         if self.shape.profile.kind != StorageBackend::Memory {
             self.crash(node, Survival::Everything);
-        } else if self.may_lose(node) {
+        } else if self.budget().may_lose(node) {
             self.wipe(node);
         }
     }
@@ -407,7 +409,7 @@ impl World {
     /// state.
     fn cycle_removed(&mut self) {
         let node = self.operator.random.below(self.shape.nodes as u64) as usize;
-        let named = self.deciders().iter().any(|known| known.names(node_id(node)));
+        let named = self.budget().deciders().iter().any(|known| known.names(node_id(node)));
         if named || self.replicas[node].incarnation.is_none() {
             return;
         }
@@ -438,7 +440,7 @@ impl World {
                 let alone = members[..] == [node_id(*node)];
                 !alone
                     && self.replicas[*node].process.is_some()
-                    && !self.has_contact_among(*node, &members)
+                    && !self.replicas[*node].has_contact_among(&members, &self.shape)
             })
             .collect();
         if self.shape.profile.kind == StorageBackend::Memory {
@@ -524,7 +526,7 @@ impl World {
         if self.is_partitioned() {
             scenarios.push((Scenario::MemberChangeInPartition, None));
         }
-        if self.has_rival(leader) {
+        if has_rival(leader, &self.replicas, &self.checks.members) {
             scenarios.push((Scenario::CompetingMemberChanges, None));
         }
         if !target.configuration.voters.iter().any(|member| index_of(member.node) == leader) {
@@ -546,56 +548,11 @@ impl World {
 
     /// Whether some members cannot reach each other.
     fn is_partitioned(&self) -> bool {
-        let deciders = self.deciders();
+        let deciders = self.budget().deciders();
         let named = |node: usize| deciders.iter().any(|known| known.names(node_id(node)));
         let members: Vec<usize> = (0..self.shape.nodes).filter(|node| named(*node)).collect();
         let net = self.net.lock();
         members.iter().any(|a| members.iter().any(|b| a < b && net.is_cut(*a, *b)))
-    }
-
-    /// Whether the log of another replica has a membership change that is neither chosen nor in the
-    /// log of `leader`.
-    fn has_rival(&self, leader: usize) -> bool {
-        let Some(subject) = self.replicas[leader].subject() else { return false };
-        let ours: Vec<_> = subject.core.configurations().iter().collect();
-        let others = self.replicas.iter().filter(|replica| replica.index != leader);
-        others.into_iter().any(|replica| {
-            let live = replica.subject().map(|subject| subject.core.configurations());
-            let live = live.into_iter().flat_map(|known| known.iter());
-            let dead = replica.known.iter().map(|(slot, known)| (*slot, known));
-            let dead = dead.filter(|_| replica.process.is_none());
-            let mut known = live.chain(dead).filter(|theirs| !ours.contains(theirs));
-            known.any(|(slot, theirs)| !self.checks.members.is_chosen(slot, theirs))
-        })
-    }
-
-    /// Counts the scenarios whose slots are decided.
-    pub(crate) fn settle_scenarios(&mut self) {
-        let settled = self.checks.members.newest_finalized().map_or(0, |(slot, _)| slot);
-        let leader = self.leader();
-        for open in std::mem::take(&mut self.operator.open) {
-            let over = match open.scenario {
-                Scenario::LeaderRemovesItself => {
-                    settled >= open.slot.0 && leader.is_some() && leader != open.removed
-                }
-                Scenario::ReplacementWithSlowMember => settled >= open.slot.0,
-                _ => self.checks.committed >= open.slot.0,
-            };
-            if over {
-                self.coverage.observe(open.scenario);
-            } else {
-                self.operator.open.push(open);
-            }
-        }
-        for node in std::mem::take(&mut self.operator.replaced_voters) {
-            // The replica must learn its cluster without voting.
-            let votes = self.replicas[node].subject().map(|subject| subject.core.votes());
-            match votes {
-                Some(false) => self.coverage.observe(Scenario::EmptyDiskReusesNodeId),
-                Some(true) => {}
-                None => self.operator.replaced_voters.push(node),
-            }
-        }
     }
 
     /// Counts a candidate that is no longer a member. It must not depose the leader.
@@ -604,13 +561,13 @@ impl World {
         if self.shape.members.is_none() || settled.names(node_id(node)) {
             return;
         }
-        if self.deciders().iter().any(|known| known.names(node_id(node))) {
+        if self.budget().deciders().iter().any(|known| known.names(node_id(node))) {
             return;
         }
         let Some((ballot, _)) = crate::run::leader(self) else { return };
         self.coverage.inject(Scenario::RemovedMemberCampaigns);
         let at = self.now + 2 * self.shape.election_max;
-        self.schedule(at, WorldEvent::CheckLeader(ballot));
+        self.queue.schedule(at, WorldEvent::CheckLeader(ballot));
     }
 
     /// Counts removed members that still campaign although the leader stayed.
@@ -633,4 +590,41 @@ impl World {
             self.coverage.observe(Scenario::RemovedMemberCampaigns);
         }
     }
+}
+
+/// The configuration that `change` makes of `current`, as far as the operator can predict it.
+fn target_of(current: &Configuration, change: &Change, replicas: &[Replica]) -> Configuration {
+    let member = |node: &NodeId| {
+        let mut named = current.voters.iter().copied().filter(|_| !change.readmit.contains(node));
+        let here = replicas[index_of(*node)].member();
+        named.find(|member| member.node == *node).unwrap_or(here)
+    };
+    let voters: Vec<Member> = change.voters.iter().map(member).collect();
+    let learner = |node: &NodeId| Member { node: *node, ..Member::default() };
+    let mut learners: Vec<Member> = change.learners.iter().map(learner).collect();
+    learners.sort_unstable();
+    let finalized = false;
+    Configuration {
+        learners,
+        protocol: current.protocol,
+        application_version: current.application_version,
+        finalized,
+        ..Configuration::of_voters(current.id + 1, voters)
+    }
+}
+
+/// Whether the log of another replica has a membership change that is neither chosen nor in the
+/// log of `leader`.
+fn has_rival(leader: usize, replicas: &[Replica], chosen: &Members) -> bool {
+    let Some(subject) = replicas[leader].subject() else { return false };
+    let ours: Vec<_> = subject.core.configurations().iter().collect();
+    let others = replicas.iter().filter(|replica| replica.index != leader);
+    others.into_iter().any(|replica| {
+        let live = replica.subject().map(|subject| subject.core.configurations());
+        let live = live.into_iter().flat_map(|known| known.iter());
+        let dead = replica.known.iter().map(|(slot, known)| (*slot, known));
+        let dead = dead.filter(|_| replica.process.is_none());
+        let mut known = live.chain(dead).filter(|theirs| !ours.contains(theirs));
+        known.any(|(slot, theirs)| !chosen.is_chosen(slot, theirs))
+    })
 }

@@ -9,6 +9,8 @@
 //! "calm" runs, load is the only disturbance, and [`check`] verifies the promises in
 //! the "Overload" section of `docs/reference/limits.md`.
 
+use crate::clients::Clients;
+use crate::event::EventQueue;
 use crate::machine::{Action, Command};
 use crate::random::{Probability, Random, Stream};
 use crate::shape::{MS, Shape};
@@ -133,57 +135,57 @@ fn remove_faults(shape: &mut Shape) {
     shape.net.bursts = false;
 }
 
-impl World {
-    /// Schedules the first command of the burst, if there is one.
-    pub(crate) fn schedule_burst(&mut self) {
-        if self.shape.load.burst_until > 0 {
-            self.schedule(BURST_AT, WorldEvent::Burst);
+impl Burst {
+    /// Schedules the first command, if the run has a burst.
+    pub(crate) fn schedule(load: &LoadShape, queue: &mut EventQueue) {
+        if load.burst_until > 0 {
+            queue.schedule(BURST_AT, WorldEvent::Burst);
         }
-    }
-
-    /// Sends the next command of the burst.
-    pub(crate) fn continue_burst(&mut self) {
-        let load = self.shape.load.clone();
-        if self.now >= load.burst_until {
-            return;
-        }
-        self.burst.committed = self.checks.committed;
-        self.burst.leaderships.get_or_insert(self.checks.leaderships());
-        let wait = self.client_random.exponential(load.interval);
-        self.schedule(self.now + wait, WorldEvent::Burst);
-
-        let node = self.client_random.below(load.replicas) as usize;
-        let Some(process) = &self.replicas[node].process else { return };
-        let number = self.clients.next_number();
-        let command =
-            Command { number, key: BURST_KEY, action: Action::Set(vec![0; load.value_bytes]) };
-        let mut items = BytesMut::new();
-        put_item(&mut items, &command.encode());
-        self.burst.in_flight.push((number, process.handle.propose_items(1, items.freeze())));
-        self.wake(node);
     }
 
     /// Takes the replies. The final checks verify them.
-    pub(crate) fn poll_burst(&mut self) {
+    pub(crate) fn poll(&mut self, now: u64, clients: &mut Clients) {
         // Hundreds of commands may wait, and most turns answer none.
-        if self.now < self.burst.poll_at {
+        if now < self.poll_at {
             return;
         }
-        self.burst.poll_at = self.now + 20 * MS;
+        self.poll_at = now + 20 * MS;
         let mut context = Context::from_waker(Waker::noop());
-        self.burst.in_flight.retain_mut(|(number, pending)| {
+        self.in_flight.retain_mut(|(number, pending)| {
             let Poll::Ready(outcome) = Pin::new(pending).poll(&mut context) else { return true };
             match outcome {
                 Ok(_) => {
-                    self.clients.acknowledged.push(*number);
-                    self.burst.acknowledged.push(*number);
+                    clients.acknowledged.push(*number);
+                    self.acknowledged.push(*number);
                 }
-                Err(Failure::Rejected(_)) => self.clients.rejected.push(*number),
+                Err(Failure::Rejected(_)) => clients.rejected.push(*number),
                 Err(Failure::Unknown(_)) => {}
             }
             false
         });
     }
+}
+
+/// Sends the next command of the burst.
+pub(crate) fn continue_burst(world: &mut World) {
+    let load = world.shape.load.clone();
+    if world.now >= load.burst_until {
+        return;
+    }
+    world.burst.committed = world.checks.committed;
+    world.burst.leaderships.get_or_insert(world.checks.leaderships());
+    let wait = world.client_random.exponential(load.interval);
+    world.queue.schedule(world.now + wait, WorldEvent::Burst);
+
+    let node = world.client_random.below(load.replicas) as usize;
+    let Some(process) = &world.replicas[node].process else { return };
+    let number = world.clients.next_number();
+    let command =
+        Command { number, key: BURST_KEY, action: Action::Set(vec![0; load.value_bytes]) };
+    let mut items = BytesMut::new();
+    put_item(&mut items, &command.encode());
+    world.burst.in_flight.push((number, process.handle.propose_items(1, items.freeze())));
+    world.wake(node);
 }
 
 /// Checks a calm run, [`RECOVERY_NANOS`] after its burst.

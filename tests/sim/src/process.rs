@@ -1,5 +1,6 @@
 //! A simulated replica, which consists of a disk and, while it is running, a process.
 
+use crate::budget::node_id;
 use crate::callbacks::{Callbacks, hang_timeout};
 use crate::checks::{Seen, Subject};
 use crate::coverage::Scenario;
@@ -12,7 +13,7 @@ use crate::tasks::Tasks;
 use parking_lot::Mutex;
 use quorate_consensus::{Ballot, Buggify, Configuration, Incarnation, Member, Nanos, NodeId, Slot};
 use quorate_pmem_log::{StorageBackend, SyncSteps};
-use quorate_replica::{CheckpointSteps, Clock, Handle, Node, NodeOptions};
+use quorate_replica::{CheckpointSteps, Clock, Handle, Node, NodeOptions, Problem};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -102,15 +103,11 @@ pub(crate) struct Replica {
     pub(crate) recovery_crashes: Option<(u64, u32)>,
     /// Clock reading for its next turn, if it was paused right after it read the clock.
     pub(crate) stale_clock: Option<Clock>,
-    /// Whether it is a candidate that lacks committed slots.
-    pub(crate) behind: bool,
     pub(crate) crashes: u32,
     /// Whether its log failed to open. The replica stays offline.
     pub(crate) refused: bool,
     /// Whether its operator has stopped it.
     pub(crate) idle: bool,
-    /// Whether it led, possibly under a lease, when another replica became leader.
-    pub(crate) old_lease: bool,
     /// Peers from its operator, if it joins an existing cluster.
     pub(crate) contacts: Option<Vec<usize>>,
     /// Storage incarnation, once the disk was used.
@@ -152,16 +149,19 @@ impl Replica {
             crash_scenarios: Vec::new(),
             recovery_crashes: None,
             stale_clock: None,
-            behind: false,
             crashes: 0,
             refused: false,
             idle: index >= shape.initial_members,
-            old_lease: false,
             contacts: None,
             incarnation: None,
             known: Vec::new(),
             known_durable: Slot::ZERO,
         }
+    }
+
+    /// Its running process, unless process number `epoch` has ended.
+    pub(crate) fn process_of(&mut self, epoch: u64) -> Option<&mut Process> {
+        self.process.as_mut().filter(|process| process.epoch == epoch)
     }
 
     /// Node ID and storage incarnation.
@@ -178,6 +178,46 @@ impl Replica {
             self.contacts.clone().unwrap_or_else(|| (0..shape.initial_members).collect());
         others.retain(|other| *other != self.index);
         others
+    }
+
+    /// Whether its running process has a failed log, and so no longer stores what it receives.
+    pub(crate) fn has_failed_log(&self) -> bool {
+        // The replica reports this even before its cluster is bootstrapped.
+        let has_failed = |process: &Process| {
+            matches!(process.node.status().problem, Some(Problem::LogFailed { .. }))
+        };
+        self.process.as_ref().is_some_and(has_failed)
+    }
+
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.process.as_ref().is_some_and(|it| it.node.status().diverged)
+    }
+
+    /// Whether it has the address of `peer`.
+    pub(crate) fn has_contact(&self, peer: usize, shape: &Shape) -> bool {
+        match self.subject() {
+            // The configurations count, not the peers: a peer may be temporary.
+            Some(subject) => {
+                let mut known = subject.core.configurations().iter();
+                known.any(|(_, known)| known.names(node_id(peer)))
+            }
+            None => {
+                let mut durable = self.known.iter().filter(|(at, _)| *at <= self.known_durable);
+                durable.any(|(_, known)| known.names(node_id(peer)))
+                    || self.known.is_empty() && self.known_peers(shape).contains(&peer)
+            }
+        }
+    }
+
+    /// Whether it has the address of any of `members`.
+    pub(crate) fn has_contact_among(&self, members: &[NodeId], shape: &Shape) -> bool {
+        match self.subject() {
+            Some(subject) => subject.core.peer_nodes().any(|peer| members.contains(&peer)),
+            None => {
+                let contacts = self.known_peers(shape);
+                contacts.into_iter().any(|other| members.contains(&node_id(other)))
+            }
+        }
     }
 
     /// Clock reading of its process at `now`.
@@ -222,7 +262,7 @@ impl Replica {
 
 impl std::fmt::Debug for Replica {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Place").field("index", &self.index).finish_non_exhaustive()
+        f.debug_struct("Replica").field("index", &self.index).finish_non_exhaustive()
     }
 }
 

@@ -132,7 +132,7 @@ impl World {
             return;
         };
         // The faults of its connections end with the safety phase.
-        let shape = if self.clients_active { shape } else { shape.without_faults() };
+        let shape = if self.clients.is_stopped { shape.without_faults() } else { shape };
 
         self.serve_connections(index, &mut remote, &shape);
         if self.now >= remote.idle_until {
@@ -145,7 +145,7 @@ impl World {
         }
 
         if is_tick {
-            self.schedule(self.now + TICK, WorldEvent::Remote { index, is_tick });
+            self.queue.schedule(self.now + TICK, WorldEvent::Remote { index, is_tick });
         }
         self.remotes[index] = Some(remote);
         self.after_clients(Vec::new());
@@ -162,7 +162,7 @@ impl World {
     }
 
     fn send_requests(&mut self, remote: &mut Remote, shape: &SessionsShape) {
-        if !self.clients_active
+        if self.clients.is_stopped
             || self.clients.requests >= self.shape.requests_max
             || self.now < remote.next_request_at
         {
@@ -296,7 +296,7 @@ impl World {
             let earliest = pipe.pieces.back().map_or(0, |(at, _)| *at);
             let at = earliest.max(self.now + 1 + random.exponential(mean));
             pipe.pieces.push_back((at, piece));
-            self.schedule(at, WorldEvent::Remote { index, is_tick: false });
+            self.queue.schedule(at, WorldEvent::Remote { index, is_tick: false });
         }
     }
 

@@ -55,7 +55,7 @@ impl World {
                 let again = medium.after_crash(Survival::Subset, &mut self.random);
                 again.control().set_full(medium.control().is_full());
                 self.replicas[node].medium = again;
-                return self.schedule(self.now + 100 * MS, WorldEvent::Restart(node));
+                return self.queue.schedule(self.now + 100 * MS, WorldEvent::Restart(node));
             }
             Err(error) if self.replicas[node].may_refuse => {
                 self.log(|| format!("replica {} refuses to start: {error}", node + 1));
@@ -185,7 +185,7 @@ impl World {
 
         let epoch = self.next_epoch();
         let application = self.clients.application.clone().map(Instance::new);
-        let release = self.draw_release(node);
+        let release = if self.shape.runs_upgrades() { self.upgrades.draw_release(node) } else { 1 };
         let former = self.former.as_ref().filter(|_| self.replicas[node].is_former);
         let ledger = former.map_or(&self.ledger, |former| &former.ledger);
         let machine = SimMachine::new(epoch, Arc::clone(ledger), application).with_release(release);
@@ -209,7 +209,7 @@ impl World {
                 let again = medium.after_crash(Survival::Subset, &mut self.random);
                 again.control().set_full(medium.control().is_full());
                 self.replicas[node].medium = again;
-                return self.schedule(self.now + 100 * MS, WorldEvent::Restart(node));
+                return self.queue.schedule(self.now + 100 * MS, WorldEvent::Restart(node));
             }
             Err(NodeError::UnsupportedVersion(error)) => {
                 self.with_net(|net| net.stop(node));
@@ -224,7 +224,7 @@ impl World {
             Err(error) => return self.fail(format!("replica {} cannot start: {error}", node + 1)),
         };
 
-        self.note_record(node, product.cluster());
+        self.init_requests.note_start(&mut self.replicas[node], product.cluster());
         let handle = product.handle();
         let started_at = self.now;
         let seen = checks::Seen::at_start(restored);

@@ -85,6 +85,19 @@ pub struct Outcome {
     pub trace: Vec<String>,
 }
 
+/// Results that only the [`Outcome`] reports. They never influence the run.
+#[derive(Default)]
+pub(crate) struct Tally {
+    /// What the operator has done to end the faults.
+    pub(crate) remedies: BTreeSet<Remedy>,
+    /// Commands that took effect through a `Leadership`.
+    pub(crate) fenced_commands: u64,
+    /// Commands that processes have read from their logs.
+    pub(crate) followed_commands: u64,
+    /// Empty answers to catch-up requests, from processes that have ended.
+    pub(crate) empty_answers: u64,
+}
+
 /// How a cluster or replica is brought back after it has lost data.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Remedy {
@@ -247,7 +260,7 @@ pub fn run_application(
 
 fn run_world(mut world: World) -> Outcome {
     let seed = world.seed;
-    let faults = world.plan.len() as u64;
+    let faults = world.faults.len() as u64;
     world.log(|| format!("seed {seed}"));
     let shape = world.shape.clone();
     world.log(|| format!("{shape:?}"));
@@ -274,14 +287,15 @@ fn run_world(mut world: World) -> Outcome {
 }
 
 fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
-    world.settle_scenarios();
+    let leader = world.leader();
+    world.operator.settle_scenarios(&world.checks, &world.replicas, leader, &mut world.coverage);
     let checked = world.clients.history.len() as u64;
     let net_hash = world.net.lock().hash;
     let net_coverage = world.net.lock().coverage.clone();
     world.coverage.add(&net_coverage);
     for replica in &world.replicas {
         let Some(process) = &replica.process else { continue };
-        world.empty_answers += process.spy.lock().empty_answers;
+        world.tally.empty_answers += process.spy.lock().empty_answers;
         note_checkpoints(&mut world.coverage, &process.node);
         let duplicates = process.node.status().counters.commands_deduplicated;
         if duplicates > 0 {
@@ -298,7 +312,7 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
     for (scenario, counts) in reads {
         world.coverage.count(scenario, counts);
     }
-    (0..world.empty_answers)
+    (0..world.tally.empty_answers)
         .for_each(|_| world.coverage.inject_and_observe(Scenario::EmptyCatchUp));
 
     if world.clients.refused > 0 {
@@ -310,23 +324,23 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
 
     Outcome {
         seed,
-        fenced_commands: world.fenced_commands,
-        followed_commands: world.followed_commands,
+        fenced_commands: world.tally.fenced_commands,
+        followed_commands: world.tally.followed_commands,
         durable_machines: world.replicas.iter().filter(has_stored).count() as u64,
         violation: world.violation.take(),
         hash: crate::random::mix(world.hash ^ net_hash),
-        events: world.events,
+        events: world.queue.processed(),
         nanos: world.now,
         commits: world.checks.committed,
         leaderships: world.checks.leaderships(),
-        passive_votes: world.passive_votes,
+        passive_votes: world.passive_votes.count,
         fences: world.net.lock().fences,
         checked,
         stale_reads: world.clients.stale_reads,
         probes: world.checks.probes,
         application_commands: world.ledger.lock().effects.len() as u64,
         faults,
-        remedies: std::mem::take(&mut world.remedies),
+        remedies: std::mem::take(&mut world.tally.remedies),
         changes: world.checks.members.chosen_after(0).count() as u64,
         transfers: world.operator.transfers,
         coverage: world.coverage.clone(),
@@ -362,15 +376,19 @@ fn end_faults(world: &mut World) {
     let has_checkpoints = world.clients.application.is_none() || world.shape.with_store;
     let rebuilds =
         has_checkpoints && !world.shape.focus.partitions && random.chance(REBUILD_CHANCE);
-    let has_lost_data =
-        !world.deciders().iter().flat_map(|it| &it.voters).all(|it| world.is_intact(*it));
+    let has_lost_data = !world
+        .budget()
+        .deciders()
+        .iter()
+        .flat_map(|it| &it.voters)
+        .all(|it| world.budget().is_intact(*it));
     if world.violation.is_none() && (rebuilds || has_lost_data) {
         world.heal_all_members(&[]);
     }
     if world.violation.is_none() && rebuilds {
         world.corrupt_and_rebuild(random);
     }
-    if world.violation.is_none() && world.has_upgrades() {
+    if world.violation.is_none() && world.shape.runs_upgrades() {
         world.upgrade_to_final_release();
     }
 }
@@ -638,7 +656,7 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
 pub(crate) fn check_history(world: &mut World) {
     let fenced = world.clients.epochs.check(&world.ledger.lock());
     match fenced {
-        Ok(count) => world.fenced_commands += count,
+        Ok(count) => world.tally.fenced_commands += count,
         Err(what) => return world.fail(what),
     }
     for node in 0..world.shape.nodes {

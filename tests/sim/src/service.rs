@@ -1,12 +1,9 @@
 //! Simulates a storage service built on the replicas. The state machine keeps its state on its own
 //! disk, leaders propose through a `Leadership`, and each process tails its log.
 
-use crate::coverage::Scenario;
 use crate::machine::{Command, Ledger, SimMachine};
-use crate::medium::Survival;
-use crate::process::Replica;
+use crate::process::{Process, Replica};
 use crate::random::mix;
-use crate::world::World;
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use quorate_consensus::{Ballot, Slot};
@@ -274,23 +271,17 @@ impl LogFollower {
     }
 }
 
-impl World {
-    /// Repairs the storage of `node`, and restarts it if that has failed, as an operator would.
-    pub(crate) fn repair_storage(&mut self, node: usize) {
-        let error = std::mem::take(&mut *self.replicas[node].storage_error.lock());
-        if error == StorageError::Returned {
-            self.coverage.observe(Scenario::StateMachineStorageError);
-            self.crash(node, Survival::Everything);
-            self.restart(node);
-        }
-    }
-
-    /// Runs after a turn of `node`.
-    pub(crate) fn poll_service(&mut self, node: usize) {
-        let Some(process) = &mut self.replicas[node].process else { return };
-        let Some(core) = process.node.core() else { return };
-        let epochs = &mut self.clients.epochs;
-        if let Some(leadership) = process.handle.try_leadership() {
+impl Process {
+    /// Acts as the service after a turn of replica `node`. Returns the number of commands that it
+    /// has read from the log.
+    pub(crate) fn poll_service(
+        &mut self,
+        node: usize,
+        epochs: &mut Epochs,
+        ledger: &Ledger,
+    ) -> Result<u64, String> {
+        let Some(core) = self.node.core() else { return Ok(0) };
+        if let Some(leadership) = self.handle.try_leadership() {
             epochs.held.insert(node, leadership);
         }
         if let Some(ballot) = core.leader_ballot()
@@ -300,16 +291,13 @@ impl World {
             epochs.barriers.entry(ballot).or_insert(core.commit_slot());
         }
 
-        let follower = &mut process.log_follower;
-        let checked = follower.poll(&self.ledger.lock());
+        let follower = &mut self.log_follower;
+        let checked = follower.poll(ledger);
         // A read that always waited would keep the replica awake, and hide a missing wake-up.
         let lag = core.applied_slot().0.saturating_sub(follower.next.0);
-        if follower.pending.is_none() && lag > mix(process.epoch) % 60 {
-            follower.pending = Some(process.handle.read_log(follower.next));
+        if follower.pending.is_none() && lag > mix(self.epoch) % 60 {
+            follower.pending = Some(self.handle.read_log(follower.next));
         }
-        match checked {
-            Ok(count) => self.followed_commands += count,
-            Err(what) => self.fail(format!("{what} (replica {})", node + 1)),
-        }
+        checked
     }
 }

@@ -427,6 +427,12 @@ impl Shape {
         }
     }
 
+    /// Whether the operator rolls out upgrades. They need restarts, which an in-memory log does not
+    /// survive.
+    pub(crate) fn runs_upgrades(&self) -> bool {
+        self.has_upgrades && self.profile.kind != StorageBackend::Memory && !self.focus.partitions
+    }
+
     /// Deviation of the worst clock, per million.
     #[must_use]
     pub(crate) fn clock_drift_ppm(&self) -> u32 {

@@ -43,7 +43,7 @@ impl World {
         self.crash(node, Survival::Nothing);
         let named = self.replicas[node].member();
         let is_voter = |known: &Configuration| known.voters.contains(&named);
-        if self.deciders().iter().any(is_voter) {
+        if self.budget().deciders().iter().any(is_voter) {
             self.coverage.inject(Scenario::EmptyDiskReusesNodeId);
             self.operator.await_replaced_voter(node);
         }
@@ -182,16 +182,16 @@ impl World {
     /// other. Returns whether the intact disks are no longer a majority.
     pub(crate) fn corrupt_all_logs(&mut self) -> bool {
         (0..self.shape.nodes).for_each(|node| self.crash(node, Survival::Subset));
-        let mut disks = self.inspect_disks();
+        let mut disks = self.budget().inspect_disks();
         for node in 0..self.shape.nodes {
             for _ in 0..ATTEMPTS {
                 let medium = self.replicas[node].medium.copy();
                 let kind =
                     self.random.pick(&[Corruption::Flip, Corruption::Flip, Corruption::LostSector]);
                 let Some(what) = medium.corruption(kind, false, &mut self.random) else { continue };
-                let corrupted = self.inspect(&self.replicas[node], &medium);
+                let corrupted = self.budget().inspect(&self.replicas[node], &medium);
                 let before = std::mem::replace(&mut disks[node], corrupted);
-                if self.do_logs_suffice(&disks) {
+                if self.budget().do_logs_suffice(&disks) {
                     self.log(|| format!("corruption at replica {}: {what}", node + 1));
                     self.replicas[node].medium = medium;
                     self.mark_log_corrupt(node);
@@ -201,7 +201,7 @@ impl World {
             }
         }
         let is_corrupt = disks.iter().flatten().any(|disk| disk.corrupt_slots().next().is_some());
-        is_corrupt && !self.is_majority_of_all(|member| self.is_intact(member))
+        is_corrupt && !self.budget().is_majority_of_all(|member| self.budget().is_intact(member))
     }
 
     /// Harms the disks of half of the voters or more, each in one of these ways.

@@ -7,13 +7,13 @@
 //! replicas apply each slot under the same version, and only under one that they support.
 
 use crate::budget::index_of;
-use crate::coverage::Scenario;
+use crate::coverage::{Coverage, Scenario};
 use crate::medium::Survival;
+use crate::members::Members;
 use crate::random::{Probability, Random, percent};
 use crate::run::{await_condition, converge_once};
 use crate::shape::MS;
 use crate::world::{World, WorldEvent};
-use quorate_pmem_log::StorageBackend;
 use quorate_replica::{Failure, Pending, UnsupportedVersion};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -54,6 +54,47 @@ impl Upgrades {
         self.request.as_ref().map_or(1, |(version, _)| *version).max(self.possible)
     }
 
+    /// Chooses the release for the next process of `node`.
+    pub(crate) fn draw_release(&mut self, node: usize) -> u32 {
+        let Self { random, target, running, tried, .. } = self;
+        let release = if *target == FINAL_RELEASE {
+            FINAL_RELEASE
+        } else if random.chance(MISTAKE_CHANCE) {
+            1
+        } else if random.chance(ROLLBACK_CHANCE) {
+            *target - 1
+        } else {
+            *target
+        };
+        running[node] = release;
+        tried[node] = tried[node].max(release);
+        release
+    }
+
+    /// Compares the chosen configurations with what the operator has done and been told.
+    fn check(&mut self, chosen: &Members, coverage: &mut Coverage) -> Result<(), String> {
+        self.poll_request();
+        let Some((_, newest)) = chosen.newest() else { return Ok(()) };
+        let active = newest.application_version;
+        if active > self.version_max() {
+            return Err(format!("V4: version {active} is active although that was rejected"));
+        }
+        if active < self.acknowledged {
+            return Err(format!("V4: version {active} is active after a newer one"));
+        }
+
+        let activation = chosen.all().find(|it| it.application_version == active);
+        let mut members = activation.into_iter().flat_map(|it| it.members());
+        let old = members.find(|member| self.tried[index_of(member.node)] < active);
+        if let Some(old) = old {
+            return Err(format!("V4: version {active} was activated without replica {}", old.node));
+        }
+        if active > 1 {
+            coverage.observe(Scenario::RollingUpgrade);
+        }
+        Ok(())
+    }
+
     fn poll_request(&mut self) {
         let Some((version, pending)) = &mut self.request else { return };
         match Pin::new(pending).poll(&mut Context::from_waker(Waker::noop())) {
@@ -70,40 +111,13 @@ impl Upgrades {
 }
 
 impl World {
-    /// Whether this run has upgrades. They need restarts, which an in-memory log does not survive.
-    pub(crate) fn has_upgrades(&self) -> bool {
-        self.shape.has_upgrades
-            && self.shape.profile.kind != StorageBackend::Memory
-            && !self.shape.focus.partitions
-    }
-
-    /// Chooses the release for the next process of `node`.
-    pub(crate) fn draw_release(&mut self, node: usize) -> u32 {
-        if !self.has_upgrades() {
-            return 1;
-        }
-        let Upgrades { random, target, running, tried, .. } = &mut self.upgrades;
-        let release = if *target == FINAL_RELEASE {
-            FINAL_RELEASE
-        } else if random.chance(MISTAKE_CHANCE) {
-            1
-        } else if random.chance(ROLLBACK_CHANCE) {
-            *target - 1
-        } else {
-            *target
-        };
-        running[node] = release;
-        tried[node] = tried[node].max(release);
-        release
-    }
-
     /// Checks that `node` had a reason not to start, and tries another release later.
     pub(crate) fn on_release_refused(&mut self, node: usize, error: UnsupportedVersion) {
         self.log(|| format!("replica {} refuses to start: {error}", node + 1));
         if error.needed > self.upgrades.version_max() {
             return self.fail(format!("V5: replica {} cannot roll back: {error}", node + 1));
         }
-        self.schedule(self.now + 50 * MS, WorldEvent::Restart(node));
+        self.queue.schedule(self.now + 50 * MS, WorldEvent::Restart(node));
     }
 
     /// Restarts a replica that lacks the target release, or asks one to activate that release.
@@ -112,7 +126,7 @@ impl World {
             return;
         }
         let wait = self.upgrades.random.exponential(STEP_MEAN);
-        self.schedule(self.now + 1 + wait, WorldEvent::Upgrade);
+        self.queue.schedule(self.now + 1 + wait, WorldEvent::Upgrade);
         self.check_versions();
 
         let upgrades = &mut self.upgrades;
@@ -148,33 +162,16 @@ impl World {
         }
     }
 
-    /// Compares the chosen configurations with what the operator has done and been told.
     fn check_versions(&mut self) {
-        self.upgrades.poll_request();
-        let Some((_, newest)) = self.checks.members.newest() else { return };
-        let active = newest.application_version;
-        if active > self.upgrades.version_max() {
-            return self.fail(format!("V4: version {active} is active although that was rejected"));
-        }
-        if active < self.upgrades.acknowledged {
-            return self.fail(format!("V4: version {active} is active after a newer one"));
-        }
-
-        let activation = self.checks.members.all().find(|it| it.application_version == active);
-        let mut members = activation.into_iter().flat_map(|it| it.members());
-        let old = members.find(|member| self.upgrades.tried[index_of(member.node)] < active);
-        drop(members);
-        if let Some(old) = old {
-            self.fail(format!("V4: version {active} was activated without replica {}", old.node));
-        } else if active > 1 {
-            self.coverage.observe(Scenario::RollingUpgrade);
+        if let Err(what) = self.upgrades.check(&self.checks.members, &mut self.coverage) {
+            self.fail(what);
         }
     }
 
     /// Ends the operator's mistakes along with the other faults. The replicas that remain on an
     /// older release can run every version that may be active.
     pub(crate) fn end_rollout(&mut self) {
-        if !self.has_upgrades() {
+        if !self.shape.runs_upgrades() {
             return;
         }
         self.check_versions();

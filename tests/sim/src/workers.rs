@@ -1,66 +1,45 @@
 //! Runs a process's sync thread and checkpoint worker one step at a time.
 
 use crate::callbacks::NEVER;
-use crate::process::Replica;
-use crate::world::{World, WorldEvent};
+use crate::event::{EventQueue, WorldEvent};
+use crate::process::{Process, Replica};
+use crate::random::Random;
+use crate::shape::Shape;
 
-impl World {
+impl Replica {
     /// Schedules the next step of the sync thread, if there is work.
-    pub(crate) fn schedule_sync(&mut self, node: usize) {
-        if !self.shape.profile.sync_thread {
+    pub(crate) fn schedule_sync(
+        &mut self,
+        now: u64,
+        shape: &Shape,
+        random: &mut Random,
+        queue: &mut EventQueue,
+    ) {
+        if !shape.profile.sync_thread {
             return;
         }
-        let wait = self.random.exponential(self.shape.sync_mean) + self.replicas[node].stall;
-        let now = self.now;
-        let Some(process) = &mut self.replicas[node].process else { return };
+        let wait = random.exponential(shape.sync_mean) + self.stall;
+        let Some(process) = &mut self.process else { return };
         if process.syncing || !process.steps.is_due() {
             return;
         }
         process.syncing = true;
-        process.sync_nanos = process.steps.due_bytes() as u64 * self.shape.load.disk_byte_nanos;
+        process.sync_nanos = process.steps.due_bytes() as u64 * shape.load.disk_byte_nanos;
         let wait = wait + process.sync_nanos;
         let epoch = process.epoch;
-        self.schedule(now + wait, WorldEvent::Sync(node, epoch));
-    }
-
-    pub(crate) fn sync(&mut self, node: usize, epoch: u64) {
-        let Some(process) = &mut self.replicas[node].process else { return };
-        if process.epoch != epoch {
-            return;
-        }
-        process.syncing = false;
-        // A group that arrived meanwhile has not had its time yet.
-        if process.steps.due_bytes() as u64 * self.shape.load.disk_byte_nanos <= process.sync_nanos
-        {
-            process.steps.step();
-        }
-        if self.shape.load.disk_byte_nanos > 0 {
-            self.check_checkpoint(node);
-        }
-        self.schedule_sync(node);
-        self.wake(node);
-    }
-
-    /// Checks rule K9, which matters where a replica applies slots long before its disk has them.
-    fn check_checkpoint(&mut self, node: usize) {
-        let Some(process) = &self.replicas[node].process else { return };
-        let status = process.node.status();
-        let (checkpoint, durable) = (status.checkpoints.newest_slot, status.durable_slot);
-        // A checkpoint that was received, or taken with a full log, replaces the log (rule K4).
-        let needs_log = status.checkpoints.log_first <= checkpoint;
-        if status.votes && needs_log && checkpoint > durable {
-            self.fail(format!(
-                "K9: there is a checkpoint at {checkpoint}, but the log is durable only up to \
-                 {durable}"
-            ));
-        }
+        queue.schedule(now + wait, WorldEvent::Sync { node: self.index, epoch });
     }
 
     /// Schedules the next step of the checkpoint worker, if there is work.
-    pub(crate) fn schedule_checkpoint(&mut self, node: usize) {
-        let wait = self.random.exponential(2 * self.shape.sync_mean) + self.replicas[node].stall;
-        let now = self.now;
-        let Replica { process: Some(process), callbacks, .. } = &mut self.replicas[node] else {
+    pub(crate) fn schedule_checkpoint(
+        &mut self,
+        now: u64,
+        shape: &Shape,
+        random: &mut Random,
+        queue: &mut EventQueue,
+    ) {
+        let wait = random.exponential(2 * shape.sync_mean) + self.stall;
+        let Replica { process: Some(process), callbacks, .. } = self else {
             return;
         };
         if process.checkpointing || !process.checkpoints.is_due() {
@@ -72,23 +51,48 @@ impl World {
         let mut end = now + wait;
         if let Some(callback) = process.checkpoints.next_callback() {
             end = callbacks.begin_step(callback, now).saturating_add(wait);
-            if self.shape.has_maintenance {
-                end = end.max(process.tasks.draw_worker_end(now, &self.shape));
+            if shape.has_maintenance {
+                end = end.max(process.tasks.draw_worker_end(now, shape));
             }
         }
         if end != NEVER {
-            self.schedule(end, WorldEvent::Checkpoint(node, epoch));
+            queue.schedule(end, WorldEvent::Checkpoint { node: self.index, epoch });
         }
     }
+}
 
-    pub(crate) fn checkpoint(&mut self, node: usize, epoch: u64) {
-        let Some(process) = &mut self.replicas[node].process else { return };
-        if process.epoch != epoch {
-            return;
+impl Process {
+    /// Runs the step of the sync thread that was scheduled.
+    pub(crate) fn finish_sync(&mut self, shape: &Shape) -> Result<(), String> {
+        self.syncing = false;
+        // If more data has arrived since the step was scheduled, the disk needs more time.
+        if self.steps.due_bytes() as u64 * shape.load.disk_byte_nanos <= self.sync_nanos {
+            self.steps.step();
         }
-        process.checkpointing = false;
-        process.checkpoints.step();
-        self.schedule_checkpoint(node);
-        self.wake(node);
+        if shape.load.disk_byte_nanos > 0 {
+            self.check_checkpoint()?;
+        }
+        Ok(())
+    }
+
+    /// Runs the step of the checkpoint worker that was scheduled.
+    pub(crate) fn finish_checkpoint_step(&mut self) {
+        self.checkpointing = false;
+        self.checkpoints.step();
+    }
+
+    /// Checks rule K9, which matters where a replica applies slots long before its disk has them.
+    fn check_checkpoint(&self) -> Result<(), String> {
+        let status = self.node.status();
+        let (checkpoint, durable) = (status.checkpoints.newest_slot, status.durable_slot);
+        // A checkpoint that was received, or taken with a full log, replaces the log (rule K4).
+        let needs_log = status.checkpoints.log_first <= checkpoint;
+        if status.votes && needs_log && checkpoint > durable {
+            return Err(format!(
+                "K9: there is a checkpoint at {checkpoint}, but the log is durable only up to \
+                 {durable}"
+            ));
+        }
+        Ok(())
     }
 }

@@ -1,22 +1,31 @@
 //! The simulated world of one run. It owns the clock and the event queue, and steps the replicas.
+//!
+//! State that only one feature needs belongs in that feature's own struct, such as [`Elections`] or
+//! [`Upgrades`]. A method of [`World`] is for work that spans several of them.
 
 use crate::application::attempt;
-use crate::backup::{Backup, Download};
+use crate::backup::Backups;
+use crate::budget::Budget;
 use crate::checks::{Checks, Subject};
 use crate::clients::{Clients, ReplicaState};
 use crate::cluster::Machines;
 use crate::coverage::{Coverage, Scenario, note_checkpoints};
-use crate::event::Scheduled;
+use crate::elections::Elections;
+use crate::event::EventQueue;
+use crate::expiry;
+use crate::init::InitRequests;
 use crate::machine::Ledger;
 use crate::medium::Survival;
-use crate::network::{Net, QUEUE_BYTES_MAX, Written};
+use crate::network::{Net, QUEUE_BYTES_MAX};
 use crate::operator::Operator;
-use crate::overload::Burst;
+use crate::overload::{self, Burst};
+use crate::passive::PassiveVotes;
 use crate::plan::PlannedFault;
 use crate::process::Replica;
-use crate::random::{Random, Stream, mix, percent};
+use crate::random::{Random, Stream, mix};
 use crate::remote::Remote;
-use crate::run::Remedy;
+use crate::run::Tally;
+use crate::schedule::FaultSchedule;
 use crate::shape::{MS, Shape};
 use crate::successor::Former;
 use crate::tasks::SlowTask;
@@ -26,8 +35,7 @@ use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, Buggify, RoleName, Slot};
 use quorate_pmem_log::StorageBackend;
-use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 pub(crate) use crate::event::WorldEvent;
@@ -43,12 +51,10 @@ pub(crate) struct World {
     pub(crate) seed: u64,
     /// The shape drawn from the seed.
     pub(crate) shape: Shape,
-    /// The fault plan.
-    pub(crate) plan: Vec<PlannedFault>,
+    pub(crate) faults: FaultSchedule,
     /// Current time in nanoseconds.
     pub(crate) now: u64,
-    /// Number of events so far.
-    pub(crate) events: u64,
+    pub(crate) queue: EventQueue,
     /// Where the cores record their steps.
     pub(crate) steps: Trace,
     pub(crate) net: SharedNet,
@@ -70,41 +76,12 @@ pub(crate) struct World {
     pub(crate) trace: Option<VecDeque<String>>,
     /// Replicas healed for the liveness phase. Empty before it.
     pub(crate) core: Vec<usize>,
-    /// Whether clients send requests.
-    pub(crate) clients_active: bool,
-    /// By fault: number of committed slots when it began.
-    pub(crate) committed_before: Vec<u64>,
-    /// By fault: whether it has ended.
-    pub(crate) ended: Vec<bool>,
-    /// By partition: the leader when it began, unless that one is isolated.
-    pub(crate) leader_before: Vec<Option<usize>>,
-    /// The fault that waits for a commit of the leader.
-    pub(crate) fail_on_commit: Option<usize>,
-    /// The fault that resets a NIC at a commit.
-    pub(crate) reset_on_commit: Option<usize>,
-    /// Ring records that may become votes, with the process run of the ring's owner.
-    pub(crate) written: Vec<(Written, u64)>,
-    /// Votes that were in a ring before they were in a log.
-    pub(crate) passive_votes: u64,
-    /// Commands that took effect through a `Leadership`.
-    pub(crate) fenced_commands: u64,
-    /// Commands that processes have read from their logs.
-    pub(crate) followed_commands: u64,
-    /// Current candidates, as a bit set, and whether there were two at once since the last
-    /// election.
-    candidates: u64,
-    duel: bool,
-    /// What the operator has done to end the faults.
-    pub(crate) remedies: BTreeSet<Remedy>,
-    /// The newest backup, and the one in progress.
-    pub(crate) backup: Option<Backup>,
-    pub(crate) download: Option<Download>,
+    pub(crate) passive_votes: PassiveVotes,
+    elections: Elections,
+    pub(crate) tally: Tally,
+    pub(crate) backups: Backups,
     /// The cluster that the operator has replaced.
     pub(crate) former: Option<Former>,
-    /// Number of empty answers to catch-up requests by processes that ended.
-    pub(crate) empty_answers: u64,
-    /// By fault: the replica that it hit.
-    pub(crate) hit: Vec<Option<usize>>,
     pub(crate) random: Random,
     pub(crate) client_random: Random,
     /// The remote clients. One is `None` while it acts.
@@ -117,10 +94,9 @@ pub(crate) struct World {
     pub(crate) buggify: Buggify,
     /// The operator that changes the members.
     pub(crate) operator: Operator,
-    pub(crate) init_requests: crate::init::InitRequests,
+    pub(crate) init_requests: InitRequests,
     pub(crate) upgrades: Upgrades,
-    queue: BinaryHeap<Reverse<Scheduled>>,
-    order: u64,
+    /// The number of processes started so far.
     epochs: u64,
 }
 
@@ -134,28 +110,15 @@ impl World {
             seed,
             clients: Clients::new(&shape, trace),
             burst: Burst::default(),
-            hit: vec![None; plan.len()],
-            ended: vec![false; plan.len()],
-            leader_before: vec![None; plan.len()],
-            fail_on_commit: None,
-            reset_on_commit: None,
-            written: Vec::new(),
-            passive_votes: 0,
-            fenced_commands: 0,
-            followed_commands: 0,
-            candidates: 0,
-            duel: false,
-            remedies: BTreeSet::new(),
-            backup: None,
-            download: None,
+            faults: FaultSchedule::default(),
+            passive_votes: PassiveVotes::default(),
+            elections: Elections::default(),
+            tally: Tally::default(),
+            backups: Backups::default(),
             former: None,
-            empty_answers: 0,
-            committed_before: vec![0; plan.len()],
             net: Arc::new(Mutex::new(net)),
             replicas,
-            plan,
             now: 0,
-            events: 0,
             steps: Trace::default(),
             ledger: Arc::default(),
             checks: Checks::default(),
@@ -164,7 +127,6 @@ impl World {
             violation: None,
             trace: trace.then(VecDeque::new),
             core: Vec::new(),
-            clients_active: true,
             random: Random::split(seed, Stream::World),
             client_random: Random::split(seed, Stream::Clients),
             remotes: Vec::new(),
@@ -172,13 +134,9 @@ impl World {
             was_time_reset: false,
             buggify: Buggify::new(Random::split(seed, Stream::Buggify).word(), shape.buggify),
             operator: Operator::new(Random::split(seed, Stream::Operator)),
-            init_requests: crate::init::InitRequests::new(Random::split(
-                seed,
-                Stream::InitRequests,
-            )),
+            init_requests: InitRequests::new(Random::split(seed, Stream::InitRequests)),
             upgrades: Upgrades::new(Random::split(seed, Stream::Rollout), shape.nodes),
-            queue: BinaryHeap::new(),
-            order: 0,
+            queue: EventQueue::default(),
             epochs: 0,
             shape,
         };
@@ -186,57 +144,62 @@ impl World {
         world.buggify.reply_budget = world.shape.reply_budget;
         for node in 0..world.shape.initial_members {
             let at = world.random.below(20 * MS);
-            world.schedule(at, WorldEvent::Restart(node));
+            world.queue.schedule(at, WorldEvent::Restart(node));
         }
-        world.schedule(0, WorldEvent::Init);
+        world.queue.schedule(0, WorldEvent::Init);
 
         if let Some(sessions) = world.shape.sessions.clone() {
             let random = &mut Random::split(seed, Stream::RemoteClients);
             for index in 0..sessions.clients {
                 let remote = Remote::new(world.shape.nodes, &sessions, Random::new(random.word()));
                 world.remotes.push(Some(remote));
-                world.schedule(random.below(300 * MS), WorldEvent::Remote { index, is_tick: true });
+                world
+                    .queue
+                    .schedule(random.below(300 * MS), WorldEvent::Remote { index, is_tick: true });
             }
         }
         if world.shape.members.is_some() {
-            world.schedule(200 * MS, WorldEvent::Operate);
+            world.queue.schedule(200 * MS, WorldEvent::Operate);
         }
-        if world.has_upgrades() {
-            world.schedule(200 * MS, WorldEvent::Upgrade);
+        if world.shape.runs_upgrades() {
+            world.queue.schedule(200 * MS, WorldEvent::Upgrade);
         }
         for client in 0..world.clients.all.len() {
             let at = world.client_random.below(100 * MS);
-            world.schedule(at, WorldEvent::Client(client));
+            world.queue.schedule(at, WorldEvent::Client(client));
         }
 
         if world.shape.disaster || world.random.percent(10) && !world.shape.load.is_calm {
-            world.schedule(300 * MS, WorldEvent::Backup);
+            world.queue.schedule(300 * MS, WorldEvent::Backup);
         }
-        world.schedule_burst();
-        for index in 0..world.plan.len() {
-            world.schedule(world.plan[index].at, WorldEvent::Begin(index));
-            world.schedule(world.plan[index].until, WorldEvent::End(index));
+        Burst::schedule(&world.shape.load, &mut world.queue);
+        for planned in plan {
+            let PlannedFault { at, until, .. } = planned;
+            let index = world.faults.add(planned);
+            world.queue.schedule(at, WorldEvent::Begin(index));
+            world.queue.schedule(until, WorldEvent::End(index));
         }
         world
     }
 
-    /// Schedules `what` at `at`.
-    pub(crate) fn schedule(&mut self, at: u64, what: WorldEvent) {
-        self.order += 1;
-        self.queue.push(Reverse(Scheduled { at, order: self.order, what }));
+    /// The fault budget as it stands now.
+    pub(crate) fn budget(&self) -> Budget<'_> {
+        Budget {
+            shape: &self.shape,
+            replicas: &self.replicas,
+            members: &self.checks.members,
+            requested: self.operator.requested(),
+            net: &self.net,
+            has_durable_machines: self.has_durable_machines(),
+        }
     }
 
     /// Processes events up to `until`, or up to a violation.
     pub(crate) fn run_until(&mut self, until: u64) {
         while self.violation.is_none() {
-            let Some(Reverse(next)) = self.queue.peek() else { break };
-            if next.at > until {
-                break;
-            }
-            let Some(Reverse(Scheduled { at, what, .. })) = self.queue.pop() else { break };
+            let Some((at, what)) = self.queue.pop_until(until) else { break };
             self.now = self.now.max(at);
-            self.events += 1;
-            if self.events > EVENTS_MAX {
+            if self.queue.processed() > EVENTS_MAX {
                 self.fail(format!("the run did not finish within {EVENTS_MAX} events"));
             }
             self.on_event(what);
@@ -252,8 +215,27 @@ impl World {
                     self.step(node);
                 }
             }
-            WorldEvent::Sync(node, epoch) => self.sync(node, epoch),
-            WorldEvent::Checkpoint(node, epoch) => self.checkpoint(node, epoch),
+            WorldEvent::Sync { node, epoch } => {
+                let Some(process) = self.replicas[node].process_of(epoch) else { return };
+                if let Err(what) = process.finish_sync(&self.shape) {
+                    self.fail(what);
+                }
+                let replica = &mut self.replicas[node];
+                replica.schedule_sync(self.now, &self.shape, &mut self.random, &mut self.queue);
+                self.wake(node);
+            }
+            WorldEvent::Checkpoint { node, epoch } => {
+                let Some(process) = self.replicas[node].process_of(epoch) else { return };
+                process.finish_checkpoint_step();
+                let replica = &mut self.replicas[node];
+                replica.schedule_checkpoint(
+                    self.now,
+                    &self.shape,
+                    &mut self.random,
+                    &mut self.queue,
+                );
+                self.wake(node);
+            }
             WorldEvent::Net(event) => {
                 let net = Arc::clone(&self.net);
                 let mut net = net.lock();
@@ -261,15 +243,21 @@ impl World {
                 net.on_event(event);
                 self.after_net(&mut net);
             }
-            WorldEvent::Begin(index) => self.begin(index),
-            WorldEvent::End(index) => self.end(index),
-            WorldEvent::Flap(index, open) => self.flap(index, open),
+            WorldEvent::Begin(index) => self.begin_fault(index),
+            WorldEvent::End(index) => self.end_fault(index),
+            WorldEvent::Flap { index, opens } => self.flap(index, opens),
             WorldEvent::Client(client) => self.client(client),
-            WorldEvent::Burst => self.continue_burst(),
+            WorldEvent::Burst => overload::continue_burst(self),
             WorldEvent::Restart(node) => self.restart(node),
             WorldEvent::CheckReturn(index) => self.check_return(index),
             WorldEvent::Remote { index, is_tick } => self.step_remote(index, is_tick),
-            WorldEvent::Init => self.init(),
+            WorldEvent::Init if self.init_requests.has_cluster() && !self.core.is_empty() => {}
+            WorldEvent::Init => {
+                let Self { init_requests, now, shape, replicas, queue, .. } = self;
+                if let Some(node) = init_requests.send(*now, shape, replicas, queue) {
+                    self.wake(node);
+                }
+            }
             WorldEvent::Upgrade => self.continue_rollout(),
             WorldEvent::Backup => self.continue_backup(),
             WorldEvent::Operate => self.operate(),
@@ -294,14 +282,12 @@ impl World {
 
     fn after_net(&mut self, net: &mut Net) {
         for (at, event) in net.due.drain(..) {
-            self.schedule(at.max(self.now), WorldEvent::Net(event));
+            self.queue.schedule(at.max(self.now), WorldEvent::Net(event));
         }
         for written in net.written.drain(..) {
-            if let Some(process) = &self.replicas[written.to].process {
-                self.written.push((written, process.epoch));
-            }
+            self.passive_votes.note_write(written, &self.replicas[written.to]);
         }
-        self.settle_written();
+        self.passive_votes.settle(&self.replicas, &mut self.checks);
         for node in std::mem::take(&mut net.wakes) {
             if self.replicas[node].paused {
                 self.coverage.inject_and_observe(Scenario::WritesToPausedProcess);
@@ -320,7 +306,7 @@ impl World {
         let replica = &mut self.replicas[node];
         if replica.process.is_some() && !replica.paused && at < replica.step_at {
             replica.step_at = at;
-            self.schedule(at, WorldEvent::Step(node));
+            self.queue.schedule(at, WorldEvent::Step(node));
         }
     }
 
@@ -363,7 +349,13 @@ impl World {
 
         match skipped {
             Some(_) => self.coverage.inject_and_observe(Scenario::SkippedIteration),
-            None if self.replicas[node].is_former => self.observe_former(node),
+            None if self.replicas[node].is_former => {
+                if let Some(former) = &mut self.former
+                    && let Err(what) = former.check_turn(&mut self.replicas[node], &self.shape)
+                {
+                    self.fail(format!("{what} (replica {} of the old cluster)", node + 1));
+                }
+            }
             None => self.observe(node),
         }
 
@@ -380,21 +372,29 @@ impl World {
                 self.coverage.inject(scenario);
                 self.replicas[node].crash_scenarios = vec![scenario];
             }
-            self.schedule(back_at.max(self.now + 1), WorldEvent::Restart(node));
+            self.queue.schedule(back_at.max(self.now + 1), WorldEvent::Restart(node));
             return;
         }
 
         self.exchange(node);
         self.poll_clients(node);
-        self.poll_burst();
+        self.burst.poll(self.now, &mut self.clients);
         self.poll_operator(node);
-        if self.shape.is_service && !self.replicas[node].is_former {
-            self.poll_service(node);
+        if self.shape.is_service
+            && !self.replicas[node].is_former
+            && let Some(process) = &mut self.replicas[node].process
+        {
+            let read = process.poll_service(node, &mut self.clients.epochs, &self.ledger.lock());
+            match read {
+                Ok(count) => self.tally.followed_commands += count,
+                Err(what) => self.fail(format!("{what} (replica {})", node + 1)),
+            }
         }
         self.poll_remotes(node);
 
-        self.schedule_sync(node);
-        self.schedule_checkpoint(node);
+        let replica = &mut self.replicas[node];
+        replica.schedule_sync(self.now, &self.shape, &mut self.random, &mut self.queue);
+        replica.schedule_checkpoint(self.now, &self.shape, &mut self.random, &mut self.queue);
         if self.replicas[node].process.is_none() {
             return;
         }
@@ -409,8 +409,10 @@ impl World {
     }
 
     fn observe(&mut self, node: usize) {
-        self.settle_written();
-        self.check_cluster(node);
+        self.passive_votes.settle(&self.replicas, &mut self.checks);
+        if let Err(what) = self.init_requests.check_cluster(&mut self.replicas[node]) {
+            self.fail(what);
+        }
         // A replica that finds its directory rolled back continues as another disk (rule A11).
         let core = self.replicas[node].subject().map(|subject| subject.core);
         let Some(own) = core.map(|core| core.row(core.node())) else { return };
@@ -435,8 +437,9 @@ impl World {
         });
 
         let dead = self.replicas[node].medium.control().is_dead();
-        // The replica has read its clock again and no longer serves reads under the old lease.
-        let over = self.replicas[node].old_lease && !core.holds_lease();
+        if !core.holds_lease() {
+            self.elections.note_no_lease(node, &mut self.coverage);
+        }
 
         let epoch = subject.epoch;
         let followed = core.leader_ballot();
@@ -457,7 +460,7 @@ impl World {
             if dead { Ok(()) } else { self.checks.after_turn(&subject, &mut seen, &self.shape) };
         let checked = checked.and(hidden.map_or(Ok(()), Err));
         let checked = checked.and_then(|()| self.check_leases(node));
-        let checked = checked.and_then(|()| self.check_time());
+        let checked = checked.and_then(|()| expiry::check_time(self));
 
         let line = (self.trace.is_some() && format!("{was:?}") != format!("{seen:?}"))
             .then(|| format!("replica {} is {:?}, {seen:?}", node + 1, core.role()));
@@ -465,10 +468,6 @@ impl World {
             process.seen = seen;
         }
 
-        if over {
-            self.replicas[node].old_lease = false;
-            self.coverage.observe(Scenario::ElectionDuringLease);
-        }
         // That leader may fail before the repair is durable.
         self.replicas[node].corrupted.take_if(|(ballot, _)| followed > Some(*ballot));
         self.net.lock().note_ballots(node, promised, leading);
@@ -496,7 +495,7 @@ impl World {
         }
 
         self.note_repair(node);
-        if leads && commit > was.commit() && self.fail_on_commit.is_some() && !dead {
+        if leads && commit > was.commit() && self.faults.fail_on_commit.is_some() && !dead {
             self.maybe_fail_after_commit(node, commit);
         }
         if leads && commit > was.commit() && !dead {
@@ -535,71 +534,25 @@ impl World {
         Ok(())
     }
 
-    /// Counts the scenarios about elections.
+    /// Counts the scenarios about elections. `led` is the number of elections before this turn.
     fn note_role(&mut self, node: usize, role: RoleName, commit: Slot, led: u64) {
-        let bit = 1 << node;
         if role == RoleName::Candidate {
-            let first = self.candidates & bit == 0;
-            self.candidates |= bit;
-            if first {
+            let is_lagging = commit.0 < self.checks.committed;
+            if self.elections.note_candidate(node, is_lagging, &mut self.coverage) {
                 self.note_candidate(node);
             }
-            if first && commit.0 < self.checks.committed && !self.replicas[node].behind {
-                self.replicas[node].behind = true;
-                self.coverage.inject(Scenario::LaggingLeader);
-            }
-            if self.candidates.count_ones() > 1 && !self.duel {
-                self.duel = true;
-                self.coverage.inject(Scenario::DuelingCandidates);
-            }
             return;
         }
-
-        self.candidates &= !bit;
-        let behind = std::mem::take(&mut self.replicas[node].behind);
 
         if self.checks.leaderships() > led {
-            self.note_old_lease(node);
-            if behind {
-                self.coverage.observe(Scenario::LaggingLeader);
-            }
-            if std::mem::take(&mut self.duel) {
-                self.coverage.observe(Scenario::DuelingCandidates);
-            }
-        }
-    }
-
-    /// Counts a new leader while a previous one, possibly with a lease, has not stepped down.
-    fn note_old_lease(&mut self, node: usize) {
-        if self.shape.lease == 0 {
-            return;
-        }
-        for other in (0..self.shape.nodes).filter(|other| *other != node) {
-            let Some(subject) = self.replicas[other].subject() else { continue };
-            if subject.core.is_leader() {
-                self.coverage.inject(Scenario::ElectionDuringLease);
-                self.replicas[other].old_lease = true;
+            self.elections.note_elected(node, &mut self.coverage);
+            for other in self.replicas.iter().filter_map(Replica::subject) {
+                if self.shape.lease > 0 && other.node != node && other.core.is_leader() {
+                    self.elections.note_old_leader(other.node, &mut self.coverage);
+                }
             }
         }
-    }
-
-    /// Fails the leader at `node`, with some probability, if no other replica has learned of
-    /// `commit`.
-    fn maybe_fail_after_commit(&mut self, node: usize, commit: Slot) {
-        let Some(index) = self.fail_on_commit else { return };
-        let others = self.replicas.iter().filter(|replica| replica.index != node);
-        let others: Vec<_> = others.filter_map(|replica| Some(replica.subject()?.core)).collect();
-        let known = others.iter().map(|core| core.commit_slot()).max();
-        let alone = known < Some(commit) && !self.replicas[node].lost_data;
-        // This case is the most likely to find a bug: another replica holds a value of an older
-        // ballot in the same slot and may return for the next election.
-        let ballot = self.replicas[node].subject().map(|subject| subject.core.ballot());
-        let rival =
-            others.iter().any(|core| core.last_slot() >= commit && Some(core.vote().0) < ballot);
-        let chance = percent(if rival { 90 } else { 20 });
-        if alone && self.core.is_empty() && self.random.chance(chance) {
-            self.fail_after_commit(index, node);
-        }
+        self.elections.end_campaign(node);
     }
 
     fn probe(&mut self, node: usize) {
@@ -644,7 +597,7 @@ impl World {
     pub(crate) fn after_clients(&mut self, free: Vec<usize>) {
         for client in free {
             let think = self.client_random.exponential(self.shape.think_mean);
-            self.schedule(self.now + think, WorldEvent::Client(client));
+            self.queue.schedule(self.now + think, WorldEvent::Client(client));
         }
         if let Some(trace_lines) = &mut self.clients.trace_lines {
             for line in std::mem::take(trace_lines) {
@@ -657,13 +610,13 @@ impl World {
     }
 
     fn client(&mut self, client: usize) {
-        if !self.clients_active || self.clients.requests >= self.shape.requests_max {
+        if self.clients.is_stopped || self.clients.requests >= self.shape.requests_max {
             return;
         }
         let node = self.clients.all[client].node;
         let Some(process) = &self.replicas[node].process else {
             let wait = self.client_random.exponential(20 * MS);
-            return self.schedule(self.now + wait, WorldEvent::Client(client));
+            return self.queue.schedule(self.now + wait, WorldEvent::Client(client));
         };
         let handle = process.handle.clone();
         let at = self.replica_state(node);
@@ -740,7 +693,7 @@ impl World {
             let (sent, vote) = &mut self.replicas[node].sent;
             *sent = (*sent).max(spy.promised);
             *vote = (*vote).max(spy.vote);
-            self.empty_answers += spy.empty_answers;
+            self.tally.empty_answers += spy.empty_answers;
         }
 
         drop(process);
@@ -751,9 +704,7 @@ impl World {
         self.replicas[node].step_at = u64::MAX;
         self.replicas[node].paused = false;
         self.replicas[node].stale_clock = None;
-        self.replicas[node].old_lease = false;
-        self.replicas[node].behind = false;
-        self.candidates &= !(1 << node);
+        self.elections.note_crash(node);
 
         let free = self.clients.on_crash(node);
         self.after_clients(free);
