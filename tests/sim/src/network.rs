@@ -5,6 +5,8 @@
 //! The world advances time and calls [`Net::on_event`] at the times in [`Net::due`].
 
 mod bandwidth;
+#[cfg(test)]
+mod conformance;
 mod diagnostics;
 mod granting;
 mod inbox;
@@ -16,6 +18,7 @@ mod peers;
 pub(crate) use noise::MESSAGE_KINDS;
 
 use granting::Gate;
+use quorate_transport::codec::MESSAGE_BYTES_MAX;
 
 use crate::coverage::{Coverage, Scenario};
 use crate::random::{Probability, Random, mix};
@@ -221,6 +224,8 @@ pub(crate) struct Net {
     /// The newest write to a ring.
     pub(crate) newest_record: Vec<u8>,
     shape: NetShape,
+    /// [`QUEUE_BYTES_MAX`], except in the conformance tests.
+    queue_bytes_max: usize,
     /// Current time, set by the world before each call.
     pub(crate) now: u64,
     random: Random,
@@ -279,6 +284,7 @@ impl Net {
     pub(crate) fn new(nodes: usize, shape: NetShape, random: Random) -> Self {
         Self {
             shape,
+            queue_bytes_max: QUEUE_BYTES_MAX,
             now: 0,
             newest_record: Vec::new(),
             random,
@@ -681,6 +687,15 @@ impl Net {
         };
 
         let limit = self.shape.queue_operations;
+        let bytes_max = self.queue_bytes_max;
+        let length_max = match operation {
+            Operation::Message(_) => bytes_max.min(MESSAGE_BYTES_MAX),
+            Operation::Write(_) => bytes_max,
+        };
+        if length > length_max {
+            return Err(PostError::TooLarge { length, limit: length_max });
+        }
+
         let state = self.channel(from, to, channel);
         let epoch = state.epoch;
         let up = state.up;
@@ -691,7 +706,7 @@ impl Net {
         }
 
         let direction = &mut state.directions[side];
-        if direction.queue.len() >= limit || direction.bytes + length > QUEUE_BYTES_MAX {
+        if direction.queue.len() >= limit || direction.bytes + length > bytes_max {
             self.coverage.observe(Scenario::CloggedLink);
             if channel == 1 {
                 self.coverage.inject_and_observe(Scenario::SendQueueFull);

@@ -11,7 +11,9 @@ impl Net {
         let up = |channel: Channel| {
             channels[channel_index(channel)].believed[usize::from(node > peer)].is_some()
         };
+        let queued = channels.iter().map(|it| it.directions[usize::from(node > peer)].bytes);
         LinkStatus {
+            queued_bytes: queued.sum(),
             control_up: up(Channel::Control),
             data_up: up(Channel::Data),
             transport: "simulated",

@@ -18,7 +18,7 @@ use quorate_transport::{Event, RegionError, RegionId};
 enum State {
     /// Valid in this epoch.
     Granted(u64),
-    /// Revoked in the current epoch.
+    /// Revoked in the current epoch. A permanent grant also enters this state when it is revoked.
     Fenced,
     /// Expired with its epoch.
     Ended,
@@ -38,7 +38,7 @@ pub(super) enum Gate {
     Open,
     /// The write waits for a grant.
     Waits,
-    /// The write was fenced off, and the channel fails.
+    /// The write was fenced off or is out of range, and the channel fails.
     Refused,
 }
 
@@ -64,7 +64,7 @@ impl Net {
             self.endpoints[to].regions.check(id(from), *region, *offset as u64, bytes.len());
         match (state, checked) {
             (Some(State::Granted(granted)), _) if granted != epoch => Gate::Waits,
-            (Some(State::Fenced), _) => Gate::Refused,
+            (Some(State::Fenced), _) | (_, Err(WriteRefused::OutOfRange { .. })) => Gate::Refused,
             (_, Err(WriteRefused::NotGranted(_))) => Gate::Waits,
             _ => Gate::Open,
         }
@@ -133,14 +133,9 @@ impl Net {
         peer: usize,
         region: RegionId,
     ) -> Result<(), RegionError> {
-        let Some(State::Granted(_)) = self.for_epoch(node, peer, region) else {
-            self.endpoints[node].regions.revoke(region, id(peer))?;
-            if self.shape.for_epoch {
-                self.set_for_epoch(node, peer, region, Some(State::Fenced));
-            }
-            return Ok(());
-        };
-        self.fences += 1;
+        if let Some(State::Granted(_)) = self.for_epoch(node, peer, region) {
+            self.fences += 1;
+        }
         let torn = self.revoke_now(node, peer, region)?;
         self.set_for_epoch(node, peer, region, Some(State::Fenced));
         if torn {
