@@ -7,7 +7,6 @@
 pub mod location;
 pub mod memory;
 mod network;
-mod obsolete;
 pub mod permissions;
 mod suggestion;
 mod support;
@@ -531,12 +530,11 @@ impl Config {
     ///
     /// # Errors
     /// Reports the first error with its line number, and suggests the closest match for an unknown
-    /// key. All obsolete keys are reported together, with their replacements.
+    /// key.
     pub fn parse(text: &str) -> Result<Self> {
-        let file = text.parse::<toml::Table>();
-        let file = file.map_err(|error| anyhow!(suggestion::explain_syntax(&error, text)))?;
-        let obsolete = obsolete::instructions(&file);
-        ensure!(obsolete.is_empty(), "the file has obsolete keys:\n  {}", obsolete.join("\n  "));
+        if let Err(error) = text.parse::<toml::Table>() {
+            bail!(suggestion::explain_syntax(&error, text));
+        }
         toml::from_str(text).map_err(|error| anyhow!(suggestion::explain(&error)))
     }
 

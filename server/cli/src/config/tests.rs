@@ -129,23 +129,6 @@ fn sizes_take_a_unit_or_count_bytes() {
 }
 
 #[test]
-fn following_the_error_about_obsolete_keys_gives_an_equivalent_file() {
-    let old = include_str!("obsolete.toml");
-    let mut file: toml::Table = format!("{old}\n[unstable]").parse().unwrap();
-    for line in Config::parse(old).unwrap_err().to_string().lines().skip(1) {
-        let (table, key) = line.split_whitespace().next().unwrap().split_once('.').unwrap();
-        file[table].as_table_mut().unwrap().remove(key).unwrap();
-        if let [_, setting, _, table, _] = line.split(['`', '[', ']']).collect::<Vec<_>>()[..] {
-            file[table].as_table_mut().unwrap().extend(setting.parse::<toml::Table>().unwrap());
-        }
-    }
-
-    // The old file spells out the defaults.
-    let options = |text: &str| format!("{:?}", Config::parse(text).unwrap().node_options());
-    assert_eq!(options(&file.to_string()), options(MINIMAL));
-}
-
-#[test]
 fn inconsistent_values_are_rejected() {
     let of = |text: &str| format!("{:#}", Config::parse(text).unwrap().check().unwrap_err());
     assert!(of(&MINIMAL.replacen("node = 1", "node = 2", 1)).contains("replica.node is 2"));
