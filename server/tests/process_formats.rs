@@ -8,6 +8,7 @@ use quorate_machine::KvMachine;
 use quorate_store::{Item, Limits};
 use quorate_support::recorded;
 use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -209,6 +210,33 @@ fn a_restored_directory_without_its_checkpoint_is_not_taken_for_an_empty_one() {
     assert!(printed.contains("MISSING: slots 1 to "), "{printed}");
     let printed = ran(&["serve", "--config", &text(&cluster.replica(1).file)], 2);
     assert!(printed.contains("restore the backup again"), "{printed}");
+}
+
+/// A key that the fixture lacks could be renamed without failing any test.
+#[test]
+fn fixture_has_every_stable_key() {
+    let page = include_str!("../../docs/reference/configuration.md");
+    let mut documented = BTreeSet::new();
+    for section in page.split("\n## `").skip(1) {
+        let (heading, text) = section.split_once('`').unwrap();
+        let table = heading.trim_matches(['[', ']']);
+        if table == "unstable" {
+            continue;
+        }
+        // One item can describe several keys.
+        for item in text.lines().filter(|line| line.starts_with("- **`")) {
+            let keys = item.split("**`").skip(1).map(|rest| rest.split('`').next().unwrap());
+            documented.extend(keys.map(|key| format!("{table}.{key}")));
+        }
+    }
+
+    let mut recorded = BTreeSet::new();
+    for (table, value) in read("replica.toml").parse::<toml::Table>().unwrap() {
+        let first = value.get(0).unwrap_or(&value);
+        recorded.extend(first.as_table().unwrap().keys().map(|key| format!("{table}.{key}")));
+    }
+    let differences: Vec<_> = documented.symmetric_difference(&recorded).collect();
+    assert!(differences.is_empty(), "only in the page or only in the fixture: {differences:?}");
 }
 
 #[test]
