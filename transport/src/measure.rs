@@ -332,7 +332,7 @@ fn bandwidth(end: &mut End<'_>) -> Result<f64, MeasureError> {
         for _ in 0..burst {
             end.write(BULK, &bytes)?;
         }
-        // An answer arrives after everything before it.
+        // Writes arrive in order, so the echo proves that the whole burst has arrived.
         let number = end.next_number(8);
         end.write(ECHO, &numbered(number))?;
         end.until("the bulk writes to arrive", STEP_TIMEOUT, |end| {

@@ -122,7 +122,7 @@ impl Objects {
         let mut key = None;
         if access & remote != 0 {
             let new = *key.insert(self.table.add_region((domain, access), (start, bytes))?);
-            // SAFETY: the caller passes on its promise.
+            // SAFETY: our caller guarantees that it owns these pages, and that they stay mapped.
             let shared = unsafe { pages::share(self.table, new, address, length) };
             shared.inspect_err(|_| self.table.region_claim(new).release())?;
         }

@@ -87,7 +87,7 @@ impl Peer {
         // Publish the request before checking our rights, so that either a fence sees it or the
         // check fails.
         writer.begin(self.number, request.key);
-        // SAFETY: the caller passes on its promise.
+        // SAFETY: our caller guarantees that the request's buffers are valid.
         let result = unsafe { self.access(table, from, request) };
         if matches!(result, Err(s::IBV_WC_REM_ACCESS_ERR | s::IBV_WC_REM_INV_REQ_ERR))
             && let Some(entry) = table.pair(self.number)
@@ -142,14 +142,14 @@ impl Peer {
         }
 
         if request.is_send() {
-            // SAFETY: the caller passes on its promise.
+            // SAFETY: our caller guarantees that the request's buffers are valid.
             self.consume_receive(entry, &unsafe { message(request) });
             return Ok(());
         }
         if length > 0 {
             let region = region.filter(|(.., domain)| *domain == entry.domain.load(SeqCst));
             let (place, offset, _) = region.ok_or(s::IBV_WC_REM_ACCESS_ERR)?;
-            // SAFETY: the caller passes on its promise.
+            // SAFETY: our caller guarantees that the request's buffers are valid.
             unsafe { self.mapping(table, place)?.copy(offset, request) }?;
             // A success must not be reported for stores to abandoned pages.
             fence(SeqCst);

@@ -232,7 +232,7 @@ pub struct Replay<M: AnyStateMachine> {
     chosen: Slot,
     /// Last slot to replay.
     to: Slot,
-    /// The error to return if a replay to a time reaches `to`, after which the log is unusable.
+    /// Why the log is unusable after `to`. We report this only if the target time lies beyond it.
     cut_short: Option<ReplayError>,
     /// The command of [`Target::Before`], once the replay has reached it.
     next_command: Option<Vec<u8>>,

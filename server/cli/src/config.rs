@@ -150,7 +150,7 @@ pub enum Followers {
 }
 
 impl Followers {
-    /// Whether this is the default, which files omit.
+    /// Lets serde leave this key out of generated files when it has the default value.
     pub(crate) fn is_active(&self) -> bool {
         *self == Self::Active
     }

@@ -115,7 +115,8 @@ impl Driven {
         1_000 + self.now.0 / 1_000_000
     }
 
-    /// Runs one turn of the given duration. The wall clock advances too, from another start.
+    /// Runs one turn of the given duration. The wall clock advances by the same amount, but starts
+    /// at 1 s.
     pub fn turn_by(&mut self, step: Nanos) {
         self.now = self.now + step;
         let right_ms = self.right_ms();
