@@ -58,7 +58,8 @@
 //! position per peer. Only one-off events go through a queue: control messages, log writes, notices
 //! and confirmed reads. The price is the drain rule above.
 //!
-//! The crate is `no_std` with `alloc`, and `cargo xtask no-io` proves that it cannot reach any I/O.
+//! The crate is `no_std` with `alloc`. CI compiles it for a target that has no standard library, so
+//! neither the crate nor its dependencies can use one to reach a socket, file, clock or thread.
 #![no_std]
 #![forbid(unsafe_code)]
 

@@ -2,7 +2,6 @@
 //!
 //! - `tidy` checks repository conventions that the compiler does not.
 //! - `bindings [--check]` generates the libibverbs declarations.
-//! - `no-io` proves that `consensus` cannot do I/O.
 //! - `rules` checks that every rule in `docs/internals/spec` has code and tests, and that the tests
 //!   reach every contract.
 //! - `mutations [--only NAME|--random COUNT]` checks that the tests catch each deliberate bug in
@@ -16,7 +15,6 @@
 mod bindings;
 mod contracts;
 mod mutations;
-mod no_io;
 mod report;
 mod rules;
 mod tidy;
@@ -27,7 +25,7 @@ use std::process::ExitCode;
 use mutations::Selection;
 use report::Report;
 
-const USAGE: &str = "usage: cargo xtask <tidy|no-io|rules\
+const USAGE: &str = "usage: cargo xtask <tidy|rules\
     |mutations [--check|--only NAME|--random COUNT]|bindings [--check]>";
 
 fn main() -> ExitCode {
@@ -47,7 +45,6 @@ fn main() -> ExitCode {
             },
             _ => Err(anyhow::anyhow!(USAGE)),
         },
-        [command] if command == "no-io" => no_io::run(),
         _ => Err(anyhow::anyhow!(USAGE)),
     };
 
