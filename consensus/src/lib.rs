@@ -60,8 +60,13 @@
 //!
 //! The crate is `no_std` with `alloc`. CI compiles it for a target that has no standard library, so
 //! neither the crate nor its dependencies can use one to reach a socket, file, clock or thread.
+//!
+//! # Features
+//! - `serde` implements `Serialize` and `Deserialize` for the types in a replica's status.
+//! - `simd` selects SIMD instructions for checksums at run time, which needs the standard library.
 #![no_std]
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 extern crate alloc;
 

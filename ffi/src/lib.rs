@@ -18,6 +18,7 @@
 //! This crate provides mechanisms only, and leaves policy to its users. Every `unsafe` block states
 //! what it requires and why that holds. `AUDIT.md` lists these requirements along with the tests
 //! that would catch a violation.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[cfg(feature = "mimalloc")]
 pub mod allocator;

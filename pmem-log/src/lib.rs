@@ -48,7 +48,11 @@
 //! The log does not decide which entries are chosen, and does not replicate. Corruption in the last
 //! batch before a crash can look like a torn tail, because no later write proves that the batch was
 //! durable.
+//!
+//! # Features
+//! - `serde` implements `Serialize` and `Deserialize` for the types in a replica's status.
 #![deny(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod api;
 mod boot;

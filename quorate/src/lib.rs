@@ -100,6 +100,16 @@
 //!   that your application already listens on.
 //! - The `quorate-shards` crate runs many replicated state machines in one process.
 //!
+//! # Features
+//!
+//! - `tcp` (default) replicates over TCP, or over your own byte streams.
+//! - `client` (default) adds `Client`, and the port on which a replica serves it.
+//! - `typed` lets you write commands, queries, replies and the state as serde types.
+//! - `rdma` replicates over RDMA. It loads libibverbs at run time, so the build doesn't need it.
+//! - `shm` replicates over shared memory, between processes on the same host.
+//! - `tls` encrypts the connections between replicas and from clients.
+//! - `tokio` adds `streams::AsyncStream` and `front_end::Executor`. `client` enables it.
+//!
 //! # Guarantees
 //!
 //! When you get a reply, the command is durable on a majority of the replicas, and every replica

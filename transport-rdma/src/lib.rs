@@ -25,7 +25,13 @@
 //! One-sided writes are neither encrypted nor authenticated, and their keys are not secret. Use
 //! them only between hosts that trust each other. The cluster secret and TLS protect messages over
 //! both RDMA and TCP.
+//!
+//! # Features
+//!
+//! - `shm` adds a device that uses shared memory instead of a NIC, for processes on the same host.
+//! - `tokio` adds `stream::TokioStream`, an async byte stream over RDMA.
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod chain;
 mod connected;

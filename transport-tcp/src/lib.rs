@@ -23,7 +23,12 @@
 //! everyone else, at the cost of one virtual call per read and write. The trait is non-blocking
 //! because blocking streams would need their own threads, which would add thread switches to every
 //! message.
+//!
+//! # Features
+//!
+//! - `tls` encrypts connections with rustls.
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod channel;
 mod connection;

@@ -7,7 +7,11 @@
 //!
 //! This crate uses neither sockets nor RDMA verbs, and needs only the message types from the
 //! consensus crate.
+//!
+//! # Features
+//! - `serde` implements `Serialize` and `Deserialize` for the types in a replica's status.
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod codec;
 pub mod conformance;
