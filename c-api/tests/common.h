@@ -1,4 +1,4 @@
-// A counter and some helpers, for the tests and the benchmark.
+// A counter and some helpers, for the tests.
 
 #include <stdio.h>
 #include <stdlib.h>

@@ -3,7 +3,6 @@
 
 mod compare;
 mod failover;
-mod leases;
 mod load;
 mod machine;
 mod overload;
@@ -38,8 +37,6 @@ enum Command {
     Compare(Box<CompareArgs>),
     /// Measure how long writes are unavailable when the leader changes.
     Failover(FailoverArgs),
-    /// Compare linearizable reads at the leader with and without leases.
-    Leases(LeaseArgs),
     /// Measure goodput and latency at up to ten times the cluster's capacity, with normal and slow
     /// disks. Requires `cc`.
     Overload(OverloadArgs),
@@ -105,15 +102,6 @@ struct FailoverArgs {
 }
 
 #[derive(Clone, Debug, Args)]
-struct LeaseArgs {
-    /// Seconds per measurement.
-    #[arg(long, default_value_t = 4)]
-    seconds: u64,
-    #[command(flatten)]
-    cluster: ClusterArgs,
-}
-
-#[derive(Clone, Debug, Args)]
 struct OverloadArgs {
     /// Seconds to spend at each load level.
     #[arg(long, default_value_t = 20)]
@@ -140,7 +128,6 @@ fn main() -> anyhow::Result<()> {
         Command::Bench(args) => throughput::run(args),
         Command::Compare(args) => compare::run(args),
         Command::Failover(args) => failover::run(args),
-        Command::Leases(args) => leases::run(args),
         Command::Overload(args) => overload::run(args),
         Command::Helper(helper) => helper.run(),
         Command::Serve(args) => serve::serve(&Config::read(&args.config)?, args.stop_with_stdin),
