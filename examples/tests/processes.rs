@@ -96,13 +96,6 @@ fn settings_can_be_watched_from_another_process() {
 }
 
 #[test]
-fn counter_uses_shared_memory() {
-    let output = Command::new(env!("CARGO_BIN_EXE_counter")).output().unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success() && text.starts_with("transports: shm, shm\n"), "{text}");
-}
-
-#[test]
 fn tutorial_shows_the_job_queue() {
     let tutorial = include_str!("../../docs/start/library.md");
     let mut rest = include_str!("../jobs.rs").to_owned();

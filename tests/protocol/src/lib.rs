@@ -3,9 +3,11 @@
 
 mod cores;
 pub mod passive;
+mod pump;
 pub mod script;
 
 pub use cores::three_cores;
+pub use pump::CorePump;
 
 /// The directory of this package.
 #[must_use]

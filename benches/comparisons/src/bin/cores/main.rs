@@ -8,7 +8,7 @@ mod raft_rs;
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
-use quorate_comparisons::CorePump;
+use quorate_protocol_tests::CorePump;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::{Duration, Instant};
 

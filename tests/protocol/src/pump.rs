@@ -1,11 +1,5 @@
-//! In-process benchmarks of individual components. To measure whole clusters, use the
-//! `quorate-benches` binary.
-//!
-//! [`CorePump`] runs three consensus cores on one thread, with no network, log or state machine. It
-//! measures only the cost of the protocol and says nothing about how a deployed cluster performs.
-#![forbid(unsafe_code)]
-
-pub mod log;
+//! [`CorePump`] runs three consensus cores on one thread, with no network, log or state machine.
+//! The benchmarks use it to measure the cost of the protocol alone.
 
 use bytes::Bytes;
 use quorate_consensus::{Accept, Nanos, Paxos, PersistNumber, Value, ValueKind};
@@ -33,7 +27,7 @@ impl CorePump {
     /// If there is no leader after ten simulated seconds.
     #[must_use]
     pub fn new() -> Self {
-        let cores = quorate_protocol_tests::three_cores();
+        let cores = crate::three_cores();
         let mut pump =
             Self { persisted: vec![0; 3], cores, now: Nanos(0), accept: Accept::default() };
 

@@ -1,6 +1,6 @@
 //! Baselines that write the same bytes as the log and make them durable, but do nothing else.
 
-use super::{CYCLE_BYTES, Candidate};
+use super::CYCLE_BYTES;
 use quorate_ffi::cache;
 use std::fs::File;
 use std::io::Write;
@@ -19,10 +19,8 @@ impl Flushed {
     pub(super) fn new(commit_bytes: usize) -> Self {
         Self { memory: vec![1; CYCLE_BYTES], source: vec![0xa5; commit_bytes], at: 0 }
     }
-}
 
-impl Candidate for Flushed {
-    fn commit(&mut self) {
+    pub(super) fn commit(&mut self) {
         let bytes = self.source.len();
         if self.at + bytes > self.memory.len() {
             self.at = 0;
@@ -55,10 +53,8 @@ impl Synced {
         let source = vec![0xa5; commit_bytes.next_multiple_of(PAGE_BYTES)];
         Self { file, source, at: 0 }
     }
-}
 
-impl Candidate for Synced {
-    fn commit(&mut self) {
+    pub(super) fn commit(&mut self) {
         let bytes = self.source.len() as u64;
         if self.at + bytes > CYCLE_BYTES as u64 {
             self.at = 0;
