@@ -42,3 +42,11 @@ fn generators_receive_the_newest_replies_of_a_cluster() {
     without_history.check(0..3).unwrap();
     assert_eq!(longest.load(Ordering::Relaxed), REPLIES_MAX);
 }
+
+/// The simulator's maintenance and rebuilds need checkpoints, so every seed has to skip them.
+#[test]
+#[ignore = "slow"]
+fn checkpoints_are_optional() {
+    let generator = |random: &mut Rng, _: &[(Vec<u8>, Vec<u8>)]| vec![random.u8(..)];
+    Simulation::new(|| Mirror, generator, generator).history_commands_max(0).run(0..100);
+}

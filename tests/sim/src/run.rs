@@ -251,7 +251,9 @@ pub fn run_application(
     seed: u64,
     trace: bool,
 ) -> Outcome {
-    let (shape, plan) = RunKind::Plain.draw(seed);
+    let (mut shape, plan) = RunKind::Plain.draw(seed);
+    // The application replaces the store, and unlike the store it may have no checkpoints.
+    shape.with_store = false;
     let mut world = World::new(seed, shape, plan, trace);
     world.clients.application = Some(application);
     world.clients.application_requests = Some(requests);
