@@ -7,14 +7,19 @@
 //!
 //! | iteration | [`Path`] | reads | then |
 //! | --- | --- | --- | --- |
-//! | the leader proposes | `Proposals` | nothing | sends, applies, polls |
+//! | the leader proposes for its front end | `Proposals` | nothing | sends, applies, polls |
+//! | the leader proposes for another thread | `Input` | the requests | sends, applies, polls |
 //! | a follower votes | `Input` | the ring that has data | sends, applies, polls |
 //! | the leader replies | `Replies` | the row that has changed | applies, sends, polls |
 //! | any other | `Full` | polls, and reads everything | runs the timers, sends, applies |
 //!
+//! If replies are waiting for the front end, [`crate::Node::hand_over_replies`] may leave the steps
+//! after "applies" to the next iteration.
+//!
 //! This is safe because, to the protocol, input that we leave for the next iteration is just a
 //! message that arrives a little later. Timers are different, because they must not expire while
-//! heartbeats are waiting to be read. An iteration therefore takes the full path if one is due.
+//! heartbeats are waiting to be read. An iteration therefore takes the full path if a timer
+//! is due.
 
 use crate::links::Scope;
 use crate::node::parts::Running;
@@ -26,7 +31,7 @@ pub(crate) enum Path {
     Full,
     /// The front end's new proposals go out before any input is read.
     Proposals,
-    /// Only the input that [`crate::Node::has_work`] has found in memory is read.
+    /// Only the records, rows and requests that [`crate::Node::has_work`] has found are read.
     Input,
     /// Like `Input`, but that input has committed everything that this leader proposed. Sending is
     /// then only housekeeping, so it waits for [`crate::Node::end_turn`] and the replies go first.

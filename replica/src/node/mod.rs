@@ -251,9 +251,9 @@ impl Node {
     }
 
     /// Runs the first half of an iteration, up to the state machine's tasks ([`Node::next_task`]):
-    /// it receives, decides and sends. Returns whether there was anything to do.
+    /// it receives, decides and posts its writes. Returns whether there was anything to do.
     ///
-    /// The tasks come last, so that no vote or record has to wait for the state machine.
+    /// The tasks come afterwards, so that no vote or record has to wait for the state machine.
     pub fn begin_turn(&mut self, clock: Clock) -> bool {
         let has_jumped = self.parts.env.set_clock(clock);
         let counters = &mut self.parts.metrics.counters;
@@ -360,10 +360,11 @@ impl Node {
         self.has_skipped_end
     }
 
-    /// Finishes an iteration by sending what it wrote and doing the housekeeping that no commit
+    /// Finishes an iteration by flushing the transport and doing the housekeeping that no commit
     /// waits for. `busy` says whether it had any work, including tasks.
     pub fn end_turn(&mut self, mut busy: bool) -> Turn {
         if self.path == Path::Replies {
+            // Send only once, even if the standby thread has already ended this iteration.
             self.path = Path::Input;
             busy |= self.running().is_some_and(|mut running| running.send());
         }
@@ -376,7 +377,8 @@ impl Node {
         let mut next = now + CHECK_INTERVAL;
         if let Some(mut running) = self.running() {
             running.sample(&[Stage::Shipped]);
-            // The lease confirms reads after the clock is next read.
+            // A lease read needs a clock reading from after its arrival. The core asks for one with
+            // a timeout 1 ns ahead, so the next iteration must follow at once.
             let timeout = running.core.poll_timeout();
             busy |= timeout <= now + Nanos(1);
             next = running.next_turn(timeout);

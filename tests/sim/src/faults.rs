@@ -188,9 +188,9 @@ impl World {
                 self.queue.schedule(self.now, WorldEvent::Flap { index, opens: false });
                 self.queue.schedule(self.now + period, WorldEvent::Flap { index, opens: true });
             }
-            Fault::Delay { a, b, extra } => {
+            Fault::Delay { from, to, extra } => {
                 self.coverage.inject(Scenario::SlowLink);
-                self.with_net(|net| net.delay(a, b, extra));
+                self.with_net(|net| net.delay(from, to, extra));
             }
             Fault::Break { a, b, channel } => {
                 self.coverage.inject(Scenario::PacketLoss);
@@ -524,7 +524,7 @@ impl World {
                 }
             }
             Fault::Flap { .. } | Fault::Clock { .. } => {}
-            Fault::Delay { a, b, .. } => self.with_net(|net| net.delay(a, b, 0)),
+            Fault::Delay { from, to, .. } => self.with_net(|net| net.delay(from, to, 0)),
             Fault::Stall { .. } => {
                 if let Some(node) = hit {
                     self.replicas[node].stall = 0;

@@ -72,8 +72,8 @@ pub(crate) enum Fault {
     Clog { pairs: Vec<(usize, usize)>, scenario: Scenario },
     /// A link fails and recovers periodically.
     Flap { a: usize, b: usize, period: u64 },
-    /// A link has additional latency.
-    Delay { a: usize, b: usize, extra: u64 },
+    /// One direction of a link has additional latency.
+    Delay { from: usize, to: usize, extra: u64 },
     /// A channel fails.
     Break { a: usize, b: usize, channel: usize },
     /// Syncs take longer.
@@ -530,7 +530,7 @@ fn draw_faults(
         }
         FaultKind::SlowLink => {
             let extra = random.pick(&[2 * MS, 20 * MS, 200 * MS]);
-            add(Fault::Delay { a: node, b: other, extra });
+            add(Fault::Delay { from: node, to: other, extra });
         }
         FaultKind::BrokenChannel => {
             add(Fault::Break { a: node, b: other, channel: random.below(2) as usize });

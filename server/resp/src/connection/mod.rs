@@ -338,7 +338,8 @@ where
     ///
     /// One backend call usually answers all commands. But the backend cuts a call short if the
     /// replies get long or the commands take a lot of work, and we then call it again for the rest.
-    /// If a call fails, its error is the reply to every remaining command.
+    /// If a call fails, so does every remaining command, and `outage.rs` decides what the client
+    /// sees. A blocking command has a batch to itself, and its wait takes the place of the call.
     async fn execute_batch(&mut self, mut next_action: NextAction) -> io::Result<NextAction> {
         self.account.set(self.held_bytes() + self.batch.held_bytes());
         let mut calls = Calls::new(&mut self.batch);
@@ -357,6 +358,8 @@ where
         for source in sources.drain(..) {
             let is_command = source.is_command();
             if is_command {
+                // A call without any reply is a bug in the backend, which the renderer reports.
+                // Calling again might never end.
                 if result.is_used_up() && calls.has_progressed() {
                     // Free the replies so far and send them, so that the memory of one connection
                     // stays bounded by a single call.
