@@ -700,12 +700,12 @@ impl Net {
         let epoch = state.epoch;
         let up = state.up;
         let Some(believed) = state.believed[side] else { return Err(PostError::Down(id(to))) };
-        if believed != epoch || !up {
+        if believed != epoch || !up || self.has_unpolled_failure(from, to, channel) {
             // The sender has not detected the failure: the operation is lost and never completes.
             return Ok(OpNumber(u64::MAX));
         }
 
-        let direction = &mut state.directions[side];
+        let direction = &mut self.channel(from, to, channel).directions[side];
         if direction.queue.len() >= limit || direction.bytes + length > bytes_max {
             self.coverage.observe(Scenario::CloggedLink);
             if channel == 1 {

@@ -1,6 +1,6 @@
 //! Queues events at an endpoint until its replica polls for them.
 
-use super::{Net, NetEvent, Node};
+use super::{Net, NetEvent, Node, channel_of, id};
 use quorate_transport::Event;
 
 /// Event limit of an endpoint that is not polled. Further events stay in the network.
@@ -34,6 +34,14 @@ impl Net {
         }
     }
 
+    /// Whether `node` has yet to poll the event that its `channel` to `to` has failed.
+    pub(super) fn has_unpolled_failure(&self, node: usize, to: usize, channel: usize) -> bool {
+        let wanted = (id(to), channel_of(channel));
+        self.endpoints[node].inbox.iter().any(|event| {
+            matches!(event, Event::LinkDown { peer, channel, .. } if (*peer, *channel) == wanted)
+        })
+    }
+
     /// Whether events wait for `node`.
     pub(crate) fn has_events(&self, node: usize) -> bool {
         !self.endpoints[node].inbox.is_empty()
@@ -54,6 +62,29 @@ mod tests {
             net.now = net.now.max(at);
             net.on_event(event);
         }
+    }
+
+    /// A real transport only reconnects in `poll`, so its owner knows the epoch of each operation.
+    #[test]
+    fn new_epoch_waits_for_a_poll() {
+        let mut net = Net::new(2, Shape::draw(1).net, Random::split(1, Stream::Network));
+        net.calm();
+        net.start(0, &[1]);
+        net.start(1, &[0]);
+        settle(&mut net);
+        net.fail(0, 1, 0);
+        settle(&mut net);
+
+        let is_delivered = |net: &mut Net| {
+            net.post_message(0, 1, Bytes::from_static(b"message")).unwrap();
+            settle(net);
+            let mut events = Vec::new();
+            net.take_inbox(1, &mut events);
+            events.iter().any(|event| matches!(event, Event::Control { .. }))
+        };
+        assert!(!is_delivered(&mut net));
+        net.take_inbox(0, &mut Vec::new());
+        assert!(is_delivered(&mut net));
     }
 
     #[test]
