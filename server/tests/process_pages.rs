@@ -22,7 +22,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// tutorial's commands instead.
 const MISSING: [&str; 11] = [
     "helm ",
-    "cargo publish ",
+    "deploy/publish-crates",
     "etcdctl",
     "bench 10.0.0.1 ",
     "soft-roce ",
