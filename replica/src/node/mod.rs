@@ -418,7 +418,7 @@ impl Node {
 
     #[inline(never)]
     fn on_event(&mut self, event: Event) {
-        let Parts { links, env, clients, .. } = &mut self.parts;
+        let Parts { links, env, clients, checkpoints, .. } = &mut self.parts;
         let now = env.now();
         match event {
             Event::LinkUp { peer, channel: Channel::Data, incarnation } => {
@@ -431,6 +431,7 @@ impl Node {
             Event::LinkUp { peer, channel: Channel::Control, .. } => {
                 links.on_control_channel_up(now, peer);
                 clients.sessions.on_new_connection(peer, now);
+                checkpoints.fetch_mut().on_new_connection(peer, now);
             }
             Event::LinkDown { peer, channel, reason } => {
                 tracing::info!(%peer, %channel, reason, "channel down");

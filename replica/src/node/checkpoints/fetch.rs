@@ -295,6 +295,15 @@ impl Fetch {
         }
     }
 
+    /// Called when the control channel to `peer` has reconnected. Our last request may have been
+    /// lost with the old connection, so the source's last answer stands until we have asked again.
+    /// Otherwise we would mistake it for silent, and make a second peer prepare a snapshot.
+    pub(crate) fn on_new_connection(&mut self, peer: NodeId, now: Nanos) {
+        if self.is_waiting() {
+            self.on_status(peer, SourceState::Preparing { bytes: 0 }, now);
+        }
+    }
+
     /// Called when `peer` has sent blocks. Returns whether it is the source, which it becomes if we
     /// were waiting for another peer to prepare a snapshot.
     pub(crate) fn accept_sender(&mut self, peer: NodeId, now: Nanos) -> bool {
@@ -524,6 +533,21 @@ mod tests {
         let refused = choices(1, |_| Some(SourceState::Unavailable));
         assert_eq!(refused[..4], [(2, 0), (3, 0), (1, 0), (2, 0)]);
         assert_eq!(choices(2, |_| None), [(2, 0), (3, 1)]);
+    }
+
+    // Rule K17.
+    #[test]
+    fn asks_again_after_reconnecting() {
+        let source_after_reconnecting = |peer| {
+            let mut fetch = begun();
+            fetch.on_status(NodeId(2), SourceState::Preparing { bytes: 0 }, NOW);
+            // This request is lost.
+            fetch.begin(NodeId(2), NEED, None, TIMEOUTS, NOW);
+            fetch.on_new_connection(peer, NOW);
+            fetch.next_source(TIMEOUT, TIMEOUTS, |_| true, sources)
+        };
+        assert_eq!(source_after_reconnecting(NodeId(2)), Some(NodeId(2)));
+        assert_eq!(source_after_reconnecting(NodeId(1)), Some(NodeId(3)));
     }
 
     // Rule K17.
