@@ -67,6 +67,10 @@ pub struct Status {
     /// Whether this replica can serve requests.
     #[serde(default)]
     pub availability: Availability,
+    /// How long the current outage has lasted, including the time that it took to notice it. This
+    /// is `None` unless the replica is [unavailable](Availability::Unavailable).
+    #[serde(default)]
+    pub outage_ms: Option<u64>,
     /// Time since a command from this replica was last committed and applied here, or `None` if
     /// that has not happened since startup.
     #[serde(default)]

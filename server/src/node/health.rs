@@ -28,9 +28,6 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a replica that is starting or unhealthy checks whether it has recovered.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A replica only reports that it is unavailable after at least this long (rule S16).
-const OUTAGE_NOTICED_AFTER: Duration = Duration::from_secs(3);
-
 /// Application tag bit: the server has no problem worse than a warning.
 pub const SOUND: u32 = 1;
 /// Application tag bit: the server is connected to every voter.
@@ -153,7 +150,8 @@ impl Health {
             *newest = (status.counters.steps, Instant::now());
         }
         let age = newest.1.elapsed();
-        for ms in [&mut status.last_commit_ms, &mut status.last_reply_ms].into_iter().flatten() {
+        let ages = [&mut status.last_commit_ms, &mut status.last_reply_ms, &mut status.outage_ms];
+        for ms in ages.into_iter().flatten() {
             *ms += age.as_millis() as u64;
         }
         (status, age)
@@ -249,7 +247,6 @@ impl Health {
     pub(super) async fn watch(&self, broker: &Broker) {
         let mut logged = Vec::new();
         let mut was_sound = false;
-        let mut unavailable_since = None;
         while !self.replica.is_stopped() {
             self.pauses.tick();
             let next = Instant::now() + WATCH_INTERVAL;
@@ -276,11 +273,10 @@ impl Health {
             logged = problems.iter().map(kind).collect();
 
             let is_unavailable = self.replica.availability() == Availability::Unavailable;
-            unavailable_since = is_unavailable.then(|| unavailable_since.unwrap_or(next));
-            let has_given_up = unavailable_since.is_some_and(|since| {
-                OUTAGE_NOTICED_AFTER + (next - since) >= self.checked.outage_timeout
-                    || status.problem.as_ref().is_some_and(needs_operator)
-            });
+            let outage = status.outage_ms.map(Duration::from_millis);
+            let has_given_up = is_unavailable
+                && (outage.is_some_and(|it| it >= self.checked.outage_timeout)
+                    || status.problem.as_ref().is_some_and(needs_operator));
             self.has_given_up.store(has_given_up, Ordering::Relaxed);
             if has_given_up {
                 broker.disconnect_all();

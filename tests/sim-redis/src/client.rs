@@ -186,7 +186,11 @@ impl Client {
         }
         let login = link.ask(&format!("AUTH {} any", self.user)).await?;
         assert!(login.begins_with("OK"), "{login:?}");
-        link.ask("ROLE").await?.begins_with("master").then_some(link)
+        if !link.ask("ROLE").await?.begins_with("master") {
+            self.world.on_failure(link.node, "it did not report the master role");
+            return None;
+        }
+        Some(link)
     }
 
     /// Sends commands at once, one for each line, and returns their outcomes.

@@ -81,6 +81,8 @@ pub(crate) struct Monitor {
     /// The last check that found the replica unavailable. Only a later answer counts as proof of
     /// recovery.
     failed_at: Option<Nanos>,
+    /// When the latest outage began, which is earlier than when we noticed it.
+    outage_began_at: Nanos,
 }
 
 impl Monitor {
@@ -96,11 +98,17 @@ impl Monitor {
             is_failed_or_removed: false,
             applied_ms: 0,
             failed_at: None,
+            outage_began_at: Nanos(0),
         }
     }
 
     pub(crate) fn availability(&self) -> Availability {
         self.availability
+    }
+
+    /// When the current outage began, or `None` unless the replica is unavailable.
+    pub(crate) fn outage_began_at(&self) -> Option<Nanos> {
+        (self.availability == Availability::Unavailable).then_some(self.outage_began_at)
     }
 
     /// [`Observation::is_failed_or_removed`] as of the last check. A replica must not go to sleep
@@ -163,6 +171,11 @@ impl Monitor {
         // for another timeout.
         let is_still_out = seen.is_disk_stalled && self.availability == Availability::Unavailable;
         if seen.is_failed_or_removed || has_waited_too_long || is_still_out {
+            if self.availability != Availability::Unavailable {
+                // The wait can only exceed our limit if the process was paused, and that time
+                // doesn't count (rule S17).
+                self.outage_began_at = now.since(silent.max(unserved).min(self.silent_max));
+            }
             self.availability = Availability::Unavailable;
             self.failed_at = Some(now);
         } else if seen.answered_at > self.failed_at {
@@ -253,6 +266,27 @@ mod tests {
         assert_eq!(monitor.reason(), Reason::Unavailable);
         (seen.silent_since, seen.answered_at) = (None, Some(MS(4_000)));
         assert_eq!(run(&mut monitor, &mut seen, 4_000..4_020), Serving);
+    }
+
+    #[test]
+    fn outage_begins_before_it_is_noticed() {
+        for has_leader in [false, true] {
+            let (mut monitor, mut seen) = serving();
+            (seen.has_leader, seen.silent_since) = (has_leader, Some(MS(1_000)));
+            run(&mut monitor, &mut seen, 1_000..3_000);
+            assert_eq!(monitor.outage_began_at(), None);
+            run(&mut monitor, &mut seen, 3_000..9_000);
+            assert_eq!(monitor.outage_began_at(), Some(MS(1_000)));
+        }
+    }
+
+    // Rule S17.
+    #[test]
+    fn process_pause_is_not_a_long_outage() {
+        let (mut monitor, mut seen) = serving();
+        seen.silent_since = Some(MS(0));
+        run(&mut monitor, &mut seen, 60_000..60_020);
+        assert_eq!(monitor.outage_began_at(), Some(MS(55_000)));
     }
 
     // Rule S16.

@@ -159,6 +159,7 @@ pub(crate) fn initial_status(
         durable_slot: Slot::ZERO,
         last_commit_ms: None,
         availability: Availability::Starting,
+        outage_ms: None,
         last_reply_ms: None,
         app_tag: 0,
         digest: 0,
@@ -255,6 +256,7 @@ impl Node {
         status.availability = self.parts.monitor.availability();
         let age_ms = |at| self.parts.env.now().since(at).0 / 1_000_000;
         status.last_reply_ms = sessions.local.answered_at().map(age_ms);
+        status.outage_ms = self.parts.monitor.outage_began_at().map(age_ms);
 
         let log_first = self.core().map_or(Slot::ZERO, |core| core.log_first());
         status.checkpoints =
