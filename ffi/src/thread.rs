@@ -367,24 +367,26 @@ impl Drop for DedicatedCore {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::process::{Signal, kill_process};
+    use std::os::unix::process::ExitStatusExt;
 
-    fn is_blocked(task: &str, signal: i32) -> bool {
-        let status = std::fs::read_to_string(format!("/proc/{task}/status")).unwrap();
+    fn is_blocked(signal: i32) -> bool {
+        let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
         let mask = status.lines().find_map(|line| line.strip_prefix("SigBlk:")).unwrap();
         u64::from_str_radix(mask.trim(), 16).unwrap() >> (signal - 1) & 1 == 1
     }
 
     #[test]
     fn threads_block_signals_but_their_creator_and_their_children_do_not() {
-        let mask = || {
-            [libc::SIGPIPE, libc::SIGTERM, libc::SIGSEGV].map(|it| is_blocked("thread-self", it))
-        };
+        let mask = || [libc::SIGPIPE, libc::SIGTERM, libc::SIGSEGV].map(is_blocked);
         let before = mask();
         let run = move || (spawn_child(Command::new("sleep").arg("10")).unwrap(), mask());
         let (mut child, inside) = spawn("test", run).unwrap().join().unwrap();
-        let ignores_kill = is_blocked(&child.id().to_string(), libc::SIGTERM);
-        child.kill().and_then(|()| child.wait()).unwrap();
-        assert_eq!((inside, mask(), ignores_kill), ([true, true, false], before, false));
+        assert_eq!((inside, mask()), ([true, true, false], before));
+
+        // We don't read the child's mask, because an emulator blocks signals while it starts.
+        kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+        assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGTERM));
     }
 
     #[test]
