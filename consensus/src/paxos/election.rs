@@ -84,6 +84,14 @@ impl Election<'_> {
         self.begin_pre_vote();
     }
 
+    /// Brings the next election forward, because the leader is gone. A successor that the leader
+    /// has named is already campaigning (rule E9), and an expired timer would end that campaign.
+    pub(super) fn campaign_within(&mut self, range: Nanos) {
+        if !matches!(self.state.role, Role::Candidate(_) | Role::Adopting(_)) {
+            self.timers.election.expire_within(self.state.now, range);
+        }
+    }
+
     /// Called when both channels to the leader have broken, which suggests that it has failed (rule
     /// E5). If the other replicas are still in contact with it, they protect it by refusing our
     /// pre-vote.
@@ -94,7 +102,7 @@ impl Election<'_> {
     /// it loses its own link.
     pub(super) fn on_leader_disconnected(&mut self) {
         self.state.leader.last_contact = None;
-        self.timers.election.expire_within(self.state.now, self.state.settings.campaign_delay_max);
+        self.campaign_within(self.state.settings.campaign_delay_max);
 
         if let Some(refused) = self.timers.election.refused.take()
             && self.state.now.since(refused.at) < self.state.settings.election_timeout_min

@@ -175,9 +175,8 @@ impl Paxos {
         } else if before.flags.has(RowFlags::LEADING) && self.state.leader.node() == Some(from) {
             // The leader stepped down: no need to wait for an election timeout.
             self.transitions().on_leader_lost();
-            self.timers
-                .election
-                .expire_within(self.state.now, self.state.settings.election_timeout_min);
+            let range = self.state.settings.election_timeout_min;
+            self.election().campaign_within(range);
         }
         if let Role::Leader(_) = self.state.role {
             self.replication().on_follower_row(from, row);
