@@ -12,18 +12,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A chance to lose a job. A worker's failed pops count as one as long as these stay the same.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Excuse {
-    worker: usize,
-    /// See [`Client::asked`].
-    asked: (usize, u64),
-    /// That replica's [`World::results`] when the worker gave up.
-    results: u64,
-    /// How many outages had begun and ended by then.
-    outages_begun: usize,
-    outages_ended: usize,
-}
+type Excuse = (usize, usize, (usize, u64), u64);
 
 /// The jobs of one list.
 pub(crate) struct Queue {
@@ -35,6 +24,8 @@ pub(crate) struct Queue {
     received: RefCell<BTreeSet<i64>>,
     /// When a worker last received one.
     received_at: Cell<Duration>,
+    /// The workers that may have lost a job. Each entry has the outage, the worker's
+    /// [`Client::asked`], and that replica's [`World::results`] when the worker gave up.
     excuses: RefCell<BTreeSet<Excuse>>,
 }
 
@@ -70,17 +61,12 @@ impl Queue {
     }
 
     fn excuse(&self, world: &World, worker: usize, client: &Client) {
-        // A replica forwards the pops that it has held back once it answers other clients again, or
-        // once the outage ends. Either can happen just before the worker gives up, so each is
-        // another chance to lose a job.
-        let outages = world.outages.borrow();
-        self.excuses.borrow_mut().insert(Excuse {
-            worker,
-            asked: client.asked,
-            results: world.results[client.asked.0].get(),
-            outages_begun: outages.len(),
-            outages_ended: outages.iter().filter(|outage| outage.until <= world.now()).count(),
-        });
+        // If a replica answers other clients while holding back a pop, it goes on to forward that
+        // pop. This can happen just before the worker gives up, so it is another chance to lose a
+        // job.
+        let results = world.results[client.asked.0].get();
+        let outage = world.outages.borrow().len();
+        self.excuses.borrow_mut().insert((worker, outage, client.asked, results));
     }
 
     /// Keeps a backlog, so that every pop finds a job.

@@ -45,3 +45,14 @@ fn a_replica_whose_disk_hangs_does_not_take_its_clients_back() {
     let output = Command::new(program).args(["--seeds", seeds]).output().expect("it starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
+
+/// Regression: a worker left while its `RPOP` was being retried. The server took that for a
+/// half-close, and the pop consumed a job when the outage ended.
+#[test]
+#[ignore = "slow"]
+fn a_retry_ends_with_its_client() {
+    let program = env!("CARGO_BIN_EXE_quorate-sim-redis");
+    let seeds = "143200450408..143200450409";
+    let output = Command::new(program).args(["--seeds", seeds]).output().expect("it starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+}

@@ -144,6 +144,19 @@ where
     Ok(())
 }
 
+/// Whether a write is being submitted again because of an outage.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    Retry,
+}
+
+impl Attempt {
+    fn after(failed_at: Option<Instant>) -> Self {
+        failed_at.map_or(Self::First, |_| Self::Retry)
+    }
+}
+
 impl<S, B> Connection<S, B>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
@@ -182,14 +195,14 @@ where
                     return Ok(Err(error).into());
                 }
             }
-            return self.write(call, count, large).await;
+            return self.write(call, count, large, Attempt::after(failed_at)).await;
         }
 
         loop {
             let mut outcome = if call == CallKind::Reads {
                 self.read(count, commands).await?
             } else {
-                self.write(call, count, commands.clone().into()).await?
+                self.write(call, count, commands.clone().into(), Attempt::after(failed_at)).await?
             };
 
             if let Some((error, _)) = &outcome.error
@@ -243,10 +256,11 @@ where
         call: CallKind,
         count: usize,
         commands: Commands,
+        attempt: Attempt,
     ) -> io::Result<CallResult> {
         let bytes = commands.len();
         let started = (bytes >= FIRST_BATCH_BYTES / 4).then(Instant::now);
-        let outcome = self.propose(call, count, commands).await?;
+        let outcome = self.propose(call, count, commands, attempt).await?;
         if let Some(started) = started {
             let growth = self.settings.batch_time.div_duration_f64(started.elapsed());
             let next = (bytes as f64 * growth.min(GROWTH_MAX)) as usize;
@@ -274,6 +288,7 @@ where
         call: CallKind,
         count: usize,
         commands: Commands,
+        attempt: Attempt,
     ) -> io::Result<CallResult> {
         let mut written = pin!(self.backend.write(count, commands));
         // We reuse one timer for many writes, because starting a new one would take a lock for
@@ -284,7 +299,7 @@ where
         }
         // Without a leader, the pop has not been sent yet and can still be cancelled.
         let is_held_pop = || call == CallKind::Pop && !self.backend.has_leader();
-        if !is_held_pop() && !self.io.has_more_input {
+        if attempt == Attempt::First && !is_held_pop() && !self.io.has_more_input {
             tokio::select! {
                 biased;
                 result = &mut written => return Ok(result.into()),
@@ -308,8 +323,9 @@ where
             }
         }
 
-        // If this process was paused, we cannot tell how long ago the client gave up.
-        if self.backend.was_paused() {
+        // If this process was paused, we cannot tell how long ago the client gave up. During a
+        // retry, its request is much older than `heard_at` suggests.
+        if self.backend.was_paused() || attempt == Attempt::Retry {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         // A client that closes long after its last request has probably timed out, and would never
