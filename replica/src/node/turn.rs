@@ -398,6 +398,7 @@ impl Parts {
             self.clients.sessions.local.skip_process_pause(gap, now);
             self.clients.sessions.proxy.skip_process_pause(now);
             self.log.skip_process_pause(now);
+            self.monitor.skip_process_pause(now);
         }
         let seen = self.observe(core);
         let before = self.monitor.availability();

@@ -80,9 +80,11 @@ pub(crate) struct Monitor {
     applied_ms: u64,
     /// The last check that found the replica unavailable. Only a later answer counts as proof of
     /// recovery.
-    failed_at: Option<Nanos>,
+    last_unavailable_at: Option<Nanos>,
     /// When the latest outage began, which is earlier than when we noticed it.
     outage_began_at: Nanos,
+    /// When the process last resumed after a pause.
+    resumed_at: Nanos,
 }
 
 impl Monitor {
@@ -97,8 +99,9 @@ impl Monitor {
             had_cluster: false,
             is_failed_or_removed: false,
             applied_ms: 0,
-            failed_at: None,
+            last_unavailable_at: None,
             outage_began_at: Nanos(0),
+            resumed_at: Nanos(0),
         }
     }
 
@@ -121,7 +124,7 @@ impl Monitor {
     /// availability still says otherwise.
     #[inline]
     pub(crate) fn is_outdated_by(&self, answered_at: Option<Nanos>) -> bool {
-        self.availability != Availability::Serving && answered_at > self.failed_at
+        self.availability != Availability::Serving && answered_at > self.last_unavailable_at
     }
 
     /// The reason to give for a request that fails now without a reply.
@@ -139,6 +142,11 @@ impl Monitor {
         }
     }
 
+    /// Keeps a pause of the process from being mistaken for the start of an outage (rule S17).
+    pub(crate) fn skip_process_pause(&mut self, now: Nanos) {
+        self.resumed_at = now;
+    }
+
     /// Updates the availability. Returns whether the session should send a probe to check that
     /// commands complete.
     pub(crate) fn update(&mut self, now: Nanos, seen: &Observation) -> bool {
@@ -152,18 +160,21 @@ impl Monitor {
         self.leaderless_since = (!seen.has_leader).then(|| self.leaderless_since.unwrap_or(now));
 
         let age = |since: Option<Nanos>| now.since(since.unwrap_or(now));
-        let leaderless = age(self.leaderless_since);
-        let silent = age(seen.silent_since);
+        let leaderless_for = age(self.leaderless_since);
+        let silent_for = age(seen.silent_since);
         // A replica without a leader may still be served through a peer (rule R14). We only start
         // probing halfway through, so that an ordinary election does not cause a probe.
         let halfway = Nanos(self.leaderless_max.0 / 2);
-        let unserved = seen.answered_at.map_or(leaderless, |at| leaderless.min(now.since(at)));
+        // This is how long the replica has had neither a leader nor an answer.
+        let unserved_for =
+            seen.answered_at.map_or(leaderless_for, |at| leaderless_for.min(now.since(at)));
         // Having no answer proves nothing until a probe or a command has had time to complete.
-        let is_cut_off = unserved >= self.leaderless_max && silent >= Nanos(halfway.0 / 2);
+        let probe_time = Nanos(self.leaderless_max.0 / 4);
+        let is_cut_off = unserved_for >= self.leaderless_max && silent_for >= probe_time;
         let has_waited_too_long = if seen.has_cluster {
-            is_cut_off || silent >= self.silent_max
+            is_cut_off || silent_for >= self.silent_max
         } else {
-            leaderless >= self.silent_max
+            leaderless_for >= self.silent_max
         };
 
         // A follower with a stalled disk may still apply a few slots now and then. If such an
@@ -172,13 +183,12 @@ impl Monitor {
         let is_still_out = seen.is_disk_stalled && self.availability == Availability::Unavailable;
         if seen.is_failed_or_removed || has_waited_too_long || is_still_out {
             if self.availability != Availability::Unavailable {
-                // The wait can only exceed our limit if the process was paused, and that time
-                // doesn't count (rule S17).
-                self.outage_began_at = now.since(silent.max(unserved).min(self.silent_max));
+                let waited = silent_for.max(unserved_for).min(now.since(self.resumed_at));
+                self.outage_began_at = Nanos(now.0 - waited.0);
             }
             self.availability = Availability::Unavailable;
-            self.failed_at = Some(now);
-        } else if seen.answered_at > self.failed_at {
+            self.last_unavailable_at = Some(now);
+        } else if seen.answered_at > self.last_unavailable_at {
             self.availability = Availability::Serving;
         }
 
@@ -186,7 +196,7 @@ impl Monitor {
         let has_applied =
             seen.applied_ms > std::mem::replace(&mut self.applied_ms, seen.applied_ms);
         let is_behind = has_applied && seen.stamp_ms.saturating_sub(seen.applied_ms) >= BEHIND_MS;
-        let is_suspect = (seen.is_suspect || is_behind || leaderless >= halfway) && !is_proved;
+        let is_suspect = (seen.is_suspect || is_behind || leaderless_for >= halfway) && !is_proved;
         seen.has_cluster
             && !seen.is_failed_or_removed
             && (is_suspect || self.availability == Availability::Unavailable)
@@ -282,11 +292,12 @@ mod tests {
 
     // Rule S17.
     #[test]
-    fn process_pause_is_not_a_long_outage() {
+    fn process_pause_is_not_part_of_an_outage() {
         let (mut monitor, mut seen) = serving();
         seen.silent_since = Some(MS(0));
+        monitor.skip_process_pause(MS(60_000));
         run(&mut monitor, &mut seen, 60_000..60_020);
-        assert_eq!(monitor.outage_began_at(), Some(MS(55_000)));
+        assert_eq!(monitor.outage_began_at(), Some(MS(60_000)));
     }
 
     // Rule S16.
