@@ -217,7 +217,8 @@ impl CpuMask {
             return own;
         }
 
-        // A dedicated core is not passed on, not even by a thread that inherited it.
+        // If that one core is dedicated, return the mask from before the claim, so that new threads
+        // stay off it. This thread may have only inherited the core.
         let cores = CORES.lock();
         let claim = cores.dedicated.iter().find(|(core, _)| own.0.is_set(*core));
         claim.map_or(own, |(_, before_claim)| *before_claim)
@@ -377,14 +378,19 @@ mod tests {
     }
 
     #[test]
-    fn threads_block_signals_but_their_creator_and_their_children_do_not() {
+    fn threads_block_signals_but_their_creator_does_not() {
         let mask = || [libc::SIGPIPE, libc::SIGTERM, libc::SIGSEGV].map(is_blocked);
         let before = mask();
-        let run = move || (spawn_child(Command::new("sleep").arg("10")).unwrap(), mask());
-        let (mut child, inside) = spawn("test", run).unwrap().join().unwrap();
+        let inside = spawn("test", mask).unwrap().join().unwrap();
         assert_eq!((inside, mask()), ([true, true, false], before));
+    }
 
-        // We don't read the child's mask, because an emulator blocks signals while it starts.
+    #[test]
+    fn a_child_obeys_sigterm() {
+        let run = || spawn_child(Command::new("sleep").arg("10")).unwrap();
+        let mut child = spawn("test", run).unwrap().join().unwrap();
+        // We send a signal instead of reading the child's mask, because a child under qemu-user
+        // blocks all signals while it starts.
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
         assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGTERM));
     }

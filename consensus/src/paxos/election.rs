@@ -84,11 +84,12 @@ impl Election<'_> {
         self.begin_pre_vote();
     }
 
-    /// Brings the next election forward, because the leader is gone. A successor that the leader
-    /// has named is already campaigning (rule E9), and an expired timer would end that campaign.
-    pub(super) fn campaign_within(&mut self, range: Nanos) {
+    /// Brings the next election forward, because the leader is gone. Does nothing if this replica
+    /// is already campaigning, for example as the leader's successor (rule E9), because the timer
+    /// would abort that campaign.
+    pub(super) fn hasten(&mut self, delay_max: Nanos) {
         if !matches!(self.state.role, Role::Candidate(_) | Role::Adopting(_)) {
-            self.timers.election.expire_within(self.state.now, range);
+            self.timers.election.expire_within(self.state.now, delay_max);
         }
     }
 
@@ -102,7 +103,7 @@ impl Election<'_> {
     /// it loses its own link.
     pub(super) fn on_leader_disconnected(&mut self) {
         self.state.leader.last_contact = None;
-        self.campaign_within(self.state.settings.campaign_delay_max);
+        self.hasten(self.state.settings.campaign_delay_max);
 
         if let Some(refused) = self.timers.election.refused.take()
             && self.state.now.since(refused.at) < self.state.settings.election_timeout_min

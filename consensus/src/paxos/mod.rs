@@ -176,7 +176,7 @@ impl Paxos {
             // The leader stepped down: no need to wait for an election timeout.
             self.transitions().on_leader_lost();
             let range = self.state.settings.election_timeout_min;
-            self.election().campaign_within(range);
+            self.election().hasten(range);
         }
         if let Role::Leader(_) = self.state.role {
             self.replication().on_follower_row(from, row);

@@ -1,18 +1,21 @@
 //! Runs a few fixed seeds of the simulation. `.ci/run redis` searches new ones.
 
+use std::ops::Range;
 use std::process::Command;
+
+/// Checks that the seeds pass, and returns what the simulation has printed.
+fn run(seeds: Range<u64>) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate-sim-redis"));
+    let output = command.args(["--seeds", &format!("{seeds:?}")]).output().expect("it starts");
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{printed}");
+    printed
+}
 
 #[test]
 #[ignore = "slow"]
 fn clients_get_through_outages_and_a_seed_repeats_its_run() {
-    let run = || {
-        let program = env!("CARGO_BIN_EXE_quorate-sim-redis");
-        let output = Command::new(program).args(["--seeds", "17..19"]).output().expect("it starts");
-        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{printed}");
-        printed
-    };
-    let printed = run();
+    let printed = run(17..19);
     for reached in [
         "clients that gave up a request",
         "large scripts",
@@ -23,7 +26,7 @@ fn clients_get_through_outages_and_a_seed_repeats_its_run() {
     ] {
         assert!(printed.contains(reached), "{printed}");
     }
-    assert_eq!(printed, run());
+    assert_eq!(printed, run(17..19));
 }
 
 /// Regression: a worker gave up on an `RPOP` that its replica was holding back, and the pop later
@@ -31,19 +34,14 @@ fn clients_get_through_outages_and_a_seed_repeats_its_run() {
 #[test]
 #[ignore = "slow"]
 fn a_pop_that_does_not_block_is_withdrawn_with_its_client() {
-    let program = env!("CARGO_BIN_EXE_quorate-sim-redis");
-    let output = Command::new(program).args(["--seeds", "5028..5029"]).output().expect("it starts");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    run(5028..5029);
 }
 
 /// Regression: a follower whose disk hung applied a few slots, and then accepted a client that it
 /// had just turned away.
 #[test]
 fn a_replica_whose_disk_hangs_does_not_take_its_clients_back() {
-    let program = env!("CARGO_BIN_EXE_quorate-sim-redis");
-    let seeds = "830211099638..830211099639";
-    let output = Command::new(program).args(["--seeds", seeds]).output().expect("it starts");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    run(830211099638..830211099639);
 }
 
 /// Regression: a worker left while its `RPOP` was being retried. The server took that for a
@@ -51,8 +49,5 @@ fn a_replica_whose_disk_hangs_does_not_take_its_clients_back() {
 #[test]
 #[ignore = "slow"]
 fn a_retry_ends_with_its_client() {
-    let program = env!("CARGO_BIN_EXE_quorate-sim-redis");
-    let seeds = "143200450408..143200450409";
-    let output = Command::new(program).args(["--seeds", seeds]).output().expect("it starts");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    run(143200450408..143200450409);
 }

@@ -144,7 +144,7 @@ where
     Ok(())
 }
 
-/// Whether a write is being submitted again because of an outage.
+/// Whether an outage has already delayed a write.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Attempt {
     First,
@@ -153,7 +153,7 @@ enum Attempt {
 
 impl Attempt {
     fn after(failed_at: Option<Instant>) -> Self {
-        failed_at.map_or(Self::First, |_| Self::Retry)
+        if failed_at.is_some() { Self::Retry } else { Self::First }
     }
 }
 
@@ -280,6 +280,9 @@ where
     /// socket. If the write is slow or pipelined, the second phase reads ahead, which also detects
     /// EOF. After EOF, the third phase decides whether the client still expects a reply.
     ///
+    /// A retry only has the second phase, because its client has waited long enough to give up at
+    /// any moment.
+    ///
     /// # Errors
     /// Fails if the client has disconnected in the meantime. Dropping the call then cancels the
     /// commands.
@@ -323,8 +326,9 @@ where
             }
         }
 
-        // If this process was paused, we cannot tell how long ago the client gave up. During a
-        // retry, its request is much older than `heard_at` suggests.
+        // Cancel the write if we cannot tell a half-close from a client that has given up. That is
+        // the case after a process pause, and during a retry, because `heard_at` restarts with each
+        // attempt.
         if self.backend.was_paused() || attempt == Attempt::Retry {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
