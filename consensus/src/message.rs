@@ -451,6 +451,9 @@ pub enum Message {
     },
     /// The bootstrap record of the cluster.
     BootstrapRecord {
+        /// The incarnation of the sender's newest data channel to the receiver, or 0 if there has
+        /// been none. It tells the receiver whose writes arrive on that channel (rule N6).
+        data_channel: Incarnation,
         /// The record as encoded by [`crate::BootstrapRecord::encode`].
         document: Bytes,
     },

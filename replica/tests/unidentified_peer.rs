@@ -23,7 +23,8 @@ struct Trio {
     driven: Driven,
     intruder: MemoryTransport,
     ring: RingWriter,
-    data_up: bool,
+    /// The epoch of the data channel to replica 1, while it is up.
+    data_epoch: Option<Incarnation>,
     record: Option<Bytes>,
 }
 
@@ -36,13 +37,15 @@ impl Turns for Trio {
             match event {
                 Event::LinkUp { peer: NodeId(1), channel: Channel::Data, incarnation } => {
                     self.ring.reset(incarnation);
-                    self.data_up = true;
+                    self.data_epoch = Some(incarnation);
                 }
                 Event::LinkDown { peer: NodeId(1), channel: Channel::Data, .. } => {
-                    self.data_up = false
+                    self.data_epoch = None
                 }
                 Event::Control { message, .. } => {
-                    if let Message::BootstrapRecord { document } = codec::decode(message).unwrap() {
+                    if let Message::BootstrapRecord { document, .. } =
+                        codec::decode(message).unwrap()
+                    {
                         self.record = Some(document);
                     }
                 }
@@ -73,10 +76,12 @@ impl Trio {
             }
         }
         let ring = RingWriter::new(RegionId::inbox(INTRUDER), RING_BYTES);
-        let mut trio = Self { driven, intruder, ring, data_up: false, record: None };
+        let mut trio = Self { driven, intruder, ring, data_epoch: None, record: None };
         trio.within(MANY_TURNS, "bootstrapped, and the channels up", |trio| {
             trio.send(&Message::Fresh { incarnation: Incarnation(103), origin: None });
-            trio.record.is_some() && trio.data_up && trio.driven.node(0).core().is_some()
+            trio.record.is_some()
+                && trio.data_epoch.is_some()
+                && trio.driven.node(0).core().is_some()
         });
         trio
     }
@@ -86,6 +91,12 @@ impl Trio {
         let mut bytes = BytesMut::new();
         codec::encode(message, &mut bytes).unwrap();
         let _ = self.intruder.send(NodeId(1), bytes.freeze());
+    }
+
+    /// Sends the bootstrap record, and vouches for this epoch of the data channel.
+    fn identify(&mut self, data_channel: Incarnation) {
+        let document = self.record.clone().unwrap();
+        self.send(&Message::BootstrapRecord { data_channel, document });
     }
 
     /// Writes a record to replica 1, as if the intruder were leader under a high ballot.
@@ -111,9 +122,8 @@ fn a_prepare_is_ignored_before_the_bootstrap_record() {
         assert!(trio.promised() < HIGH, "an intruder's Prepare was answered");
     }
 
-    let document = trio.record.clone().unwrap();
     trio.within(MANY_TURNS, "the member's Prepare is answered", |trio| {
-        trio.send(&Message::BootstrapRecord { document: document.clone() });
+        trio.identify(trio.data_epoch.unwrap_or_default());
         trio.send(&Message::Prepare { ballot: HIGH, from: Slot(1), released: Ballot::ZERO });
         trio.promised() == HIGH
     });
@@ -128,10 +138,21 @@ fn a_log_record_is_ignored_before_the_bootstrap_record() {
         assert!(trio.promised() < HIGH, "an intruder's record was accepted");
     }
 
-    let document = trio.record.clone().unwrap();
     trio.within(MANY_TURNS, "the member's record is accepted", |trio| {
-        trio.send(&Message::BootstrapRecord { document: document.clone() });
+        trio.identify(trio.data_epoch.unwrap_or_default());
         trio.ship();
         trio.promised() == HIGH
     });
+}
+
+#[test]
+fn a_bootstrap_record_vouches_for_one_epoch() {
+    let mut trio = Trio::bootstrapped();
+    let other_epoch = Incarnation(trio.data_epoch.unwrap().0 ^ 1);
+    for _ in 0..200 {
+        trio.identify(other_epoch);
+        trio.ship();
+        trio.turn();
+        assert!(trio.promised() < HIGH, "a record from another connection was accepted");
+    }
 }

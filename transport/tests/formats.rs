@@ -44,7 +44,7 @@ fn messages() -> Vec<Message> {
         Fresh { incarnation, origin: None },
         Fresh { incarnation, origin: Some(ORIGIN) },
         Init { cluster: 32 },
-        BootstrapRecord { document: bytes() },
+        BootstrapRecord { data_channel: Incarnation(9), document: bytes() },
         PreVote { ballot, commit_slot },
         PreVoteReply { ballot, granted: true, promised: other, incarnation },
         Prepare { ballot, from: slot, released: other },

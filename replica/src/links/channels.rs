@@ -53,10 +53,11 @@ pub(super) struct Channels {
     /// epoch. Until it has, we ignore everything that it sends or writes, because a wrong address
     /// could have connected us to another cluster.
     pub(super) control_identified: bool,
-    /// Whether the peer has sent that record since the data channel's last epoch ended. We don't
-    /// count from the start of the current epoch, because the peer may see the channel come up, and
-    /// send its record, before we do.
-    pub(super) data_identified: bool,
+    /// The data channel's newest epoch, or 0 if it has never been up.
+    pub(super) data_epoch: Incarnation,
+    /// The data channel epoch that the peer named in its last record. The record travels on the
+    /// control channel, so it can arrive before we have even seen the previous epoch end.
+    pub(super) identified_epoch: Option<Incarnation>,
     /// Whether the peer has ever sent the bootstrap record, on any connection. We don't send rows
     /// before then, so that the peer's first `VoteSeen` can only refer to earlier runs of this
     /// process (rule A11).
@@ -139,7 +140,8 @@ impl Channels {
             control_up: false,
             data_up: false,
             control_identified: false,
-            data_identified: false,
+            data_epoch: Incarnation(0),
+            identified_epoch: None,
             was_identified: false,
             identification_due: false,
             announced_address: None,
@@ -166,6 +168,7 @@ impl Channels {
     /// Called when a new data channel epoch begins. Positions and sequence numbers restart.
     pub(super) fn on_data_channel_up(&mut self, incarnation: Incarnation) {
         self.data_up = true;
+        self.data_epoch = incarnation;
         self.ring_writer.reset(incarnation);
         self.ring_reader.reset(incarnation);
         self.row_writer.reset(incarnation);
@@ -204,9 +207,15 @@ impl Channels {
         self.up_since = now;
     }
 
+    /// Whether the data channel is up, and the peer's bootstrap record has vouched for its epoch.
+    #[inline]
+    pub(super) fn is_data_identified(&self) -> bool {
+        self.data_up && self.identified_epoch == Some(self.data_epoch)
+    }
+
     /// Whether both channels are up but the peer's bootstrap record has not arrived.
     pub(super) fn is_unidentified(&self) -> bool {
-        self.control_up && self.data_up && !(self.control_identified && self.data_identified)
+        self.control_up && self.data_up && !(self.control_identified && self.is_data_identified())
     }
 
     /// Whether there is work that no event will announce.

@@ -58,7 +58,7 @@ impl Links {
         }
         for channels in &mut self.channels {
             let is_new = channels.grant == (RingGrant::Epoch { reported: false });
-            if is_new && channels.data_up && channels.data_identified {
+            if is_new && channels.is_data_identified() {
                 channels.grant = RingGrant::Epoch { reported: true };
                 core.on_ring_granted(channels.peer);
             }

@@ -28,7 +28,7 @@ mod replication;
 use crate::arena;
 use crate::clock::Clock;
 use crate::options::NodeOptions;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use channels::Channels;
 use quorate_consensus::{
     Accept, Buggify, Configuration, Incarnation, Message, Nanos, NodeId, Origin, Paxos,
@@ -249,10 +249,7 @@ impl Links {
         let Some(channels) = self.channels_of(peer) else { return false };
         match channel {
             Channel::Control => channels.control_up = false,
-            Channel::Data => {
-                channels.data_up = false;
-                channels.data_identified = false;
-            }
+            Channel::Data => channels.data_up = false,
         }
         true
     }
@@ -281,7 +278,10 @@ impl Links {
         let is_due = |channels: &&mut Channels| channels.identification_due && channels.control_up;
         for channels in self.channels.iter_mut().filter(is_due) {
             let message = match &identity.bootstrap_record {
-                Some(document) => Message::BootstrapRecord { document: document.clone() },
+                Some(document) => Message::BootstrapRecord {
+                    data_channel: channels.data_epoch,
+                    document: document.clone(),
+                },
                 None => Message::Fresh { incarnation: identity.incarnation, origin },
             };
             let transport = self.transport.as_mut();
@@ -295,11 +295,19 @@ impl Links {
         }
     }
 
-    /// The peer sent the bootstrap record of this cluster.
-    pub(crate) fn on_identified(&mut self, peer: NodeId) {
+    /// Sends our bootstrap record on an existing connection.
+    pub(crate) fn post_bootstrap_record(&mut self, to: NodeId, document: Bytes) {
+        if let Some(channels) = self.channels_of(to) {
+            let data_channel = channels.data_epoch;
+            self.post(to, &Message::BootstrapRecord { data_channel, document });
+        }
+    }
+
+    /// The peer sent the bootstrap record of this cluster, and named its data channel's epoch.
+    pub(crate) fn on_identified(&mut self, peer: NodeId, data_epoch: Incarnation) {
         if let Some(channels) = self.channels_of(peer) {
             channels.control_identified = true;
-            channels.data_identified = true;
+            channels.identified_epoch = Some(data_epoch);
             channels.was_identified = true;
             if channels.client_address != channels.announced_address {
                 channels.client_address.clone_from(&channels.announced_address);
@@ -403,4 +411,32 @@ fn send(
         return Err(PostError::TooLarge { length, limit: codec::MESSAGE_BYTES_MAX });
     }
     transport.send(to, buffer.split().freeze())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+mod tests {
+    use super::*;
+    use quorate_support::network::MemoryNetwork;
+
+    // Rule N6.
+    #[test]
+    fn a_record_may_overtake_the_loss_of_a_data_channel() {
+        let (local, peer) = (NodeId(1), NodeId(2));
+        let transport = MemoryNetwork::new(3).endpoint(local, &[peer]);
+        let options = LinkOptions::of(&NodeOptions::new(local, vec![local, peer], 1));
+        let mut links = Links::open(Box::new(transport), options).unwrap();
+        links.on_data_channel_up(Nanos(0), peer, Incarnation(1));
+
+        // The peer has restarted, and its new control channel is the first to reach us.
+        links.on_control_channel_up(Nanos(0), peer);
+        links.on_identified(peer, Incarnation(2));
+        links.on_channel_down(peer, Channel::Data);
+        links.on_data_channel_up(Nanos(0), peer, Incarnation(2));
+        assert!(links.channels[0].is_data_identified());
+
+        links.on_channel_down(peer, Channel::Data);
+        links.on_data_channel_up(Nanos(0), peer, Incarnation(3));
+        assert!(!links.channels[0].is_data_identified());
+    }
 }

@@ -24,7 +24,7 @@ impl Links {
         let hints = self.has_hints || scope == Scope::Found;
         let mut busy = false;
         for at in 0..self.channels.len() {
-            if self.channels[at].data_up && self.channels[at].data_identified {
+            if self.channels[at].is_data_identified() {
                 // If we have no capacity, the ring fills up, which applies backpressure to the
                 // leader.
                 busy |= self.receive_records(core, at, now, hints, room);

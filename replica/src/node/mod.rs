@@ -496,13 +496,15 @@ impl Node {
             Message::Fresh { incarnation, origin } => {
                 let Parts { links, log, .. } = &mut self.parts;
                 if let Some(document) = log.recovered().identity.bootstrap_record.clone() {
-                    links.post(from, &Message::BootstrapRecord { document });
+                    links.post_bootstrap_record(from, document);
                 } else if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
                     bootstrap.on_fresh(now, Member { node: from, incarnation }, origin);
                 }
             }
             Message::Init { cluster } => self.create_cluster(cluster),
-            Message::BootstrapRecord { document } => self.on_bootstrap_record(from, document),
+            Message::BootstrapRecord { data_channel, document } => {
+                self.on_bootstrap_record(from, data_channel, document)
+            }
             Message::ClientAddress { address } => {
                 self.parts.links.on_client_address(from, &address)
             }

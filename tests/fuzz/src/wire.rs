@@ -134,7 +134,10 @@ fn messages() -> Vec<Message> {
             state_digest: 7,
         },
         Message::Init { cluster: 77 },
-        Message::BootstrapRecord { document: Bytes::from_static(b"document") },
+        Message::BootstrapRecord {
+            data_channel: Incarnation(9),
+            document: Bytes::from_static(b"document"),
+        },
         Message::SnapshotRequest {
             at_least: Slot(7),
             slot: Slot(9),

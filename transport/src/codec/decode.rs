@@ -229,7 +229,10 @@ impl Cursor {
                 Message::Fresh { incarnation: Incarnation(self.u64()?), origin: self.origin()? }
             }
             kind::INIT => Message::Init { cluster: self.u64()? },
-            kind::BOOTSTRAP_RECORD => Message::BootstrapRecord { document: self.rest() },
+            kind::BOOTSTRAP_RECORD => Message::BootstrapRecord {
+                data_channel: Incarnation(self.u64()?),
+                document: self.rest(),
+            },
             kind::CLIENT_ADDRESS => Message::ClientAddress { address: self.rest() },
             kind::GOODBYE => Message::Goodbye { to: self.node()?, reason: self.rest() },
             kind::SNAPSHOT_REQUEST => Message::SnapshotRequest {

@@ -66,7 +66,7 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::Fresh { .. } => 32,
         Message::Digest { .. } => 52,
         Message::ReadIndexReply { .. } => 25,
-        Message::BootstrapRecord { document } => document.len(),
+        Message::BootstrapRecord { document, .. } => 8 + document.len(),
         Message::ClientAddress { address } => address.len(),
         Message::Goodbye { reason, .. } => 2 + reason.len(),
         Message::MembersRequest { change, .. } => {
@@ -197,7 +197,10 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             into.put_u32_le(origin.map_or(0, |origin| origin.application_version));
         }
         Message::Init { cluster } => into.put_u64_le(*cluster),
-        Message::BootstrapRecord { document } => into.put_slice(document),
+        Message::BootstrapRecord { data_channel, document } => {
+            into.put_u64_le(data_channel.0);
+            into.put_slice(document);
+        }
         Message::ClientAddress { address } => into.put_slice(address),
         Message::SnapshotRequest { at_least, slot, digest, first, bytes_max, may_prepare } => {
             for word in [at_least.0, slot.0, *digest, *first] {

@@ -115,7 +115,10 @@ fn messages() -> impl Strategy<Value = Message> {
         ),
         any::<u64>().prop_map(|cluster| Message::Init { cluster }),
         blobs().prop_map(|address| Message::ClientAddress { address }),
-        blobs().prop_map(|document| Message::BootstrapRecord { document }),
+        (any::<u64>(), blobs()).prop_map(|(epoch, document)| Message::BootstrapRecord {
+            data_channel: Incarnation(epoch),
+            document
+        }),
         (any::<u16>(), blobs())
             .prop_map(|(to, reason)| Message::Goodbye { to: NodeId(to), reason }),
     ];

@@ -38,8 +38,8 @@ use crate::state::version::UnsupportedVersion;
 use crate::status::Problem;
 use bytes::Bytes;
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, Member, Message, Nanos, NodeId, Origin, Paxos,
-    Restored, Slot, ValueKind,
+    BootstrapRecord, Configuration, Configurations, Incarnation, Member, Message, Nanos, NodeId,
+    Origin, Paxos, Restored, Slot, ValueKind,
 };
 use quorate_pmem_log::{CheckpointId, CheckpointStore, Corruption, Log, LogError, Recovered};
 use quorate_transport::Transport;
@@ -340,12 +340,6 @@ impl Parts {
         Ok(MembershipHistory { configurations: configurations.as_of(commit), incomplete_below })
     }
 
-    fn post_to_all(&mut self, message: &Message) {
-        for peer in self.links.transport.peers() {
-            self.links.post(peer, message);
-        }
-    }
-
     fn reject_peer(&mut self, peer: NodeId, reason: String) {
         tracing::error!(%peer, reason, "peer rejected");
         self.links.post(peer, &Message::Goodbye { to: peer, reason: reason.clone().into() });
@@ -417,7 +411,9 @@ impl Node {
         let proposed = bootstrap.poll_init_requests(now, link_error);
         let writer = bootstrap.writer();
         if let Some(message) = bootstrap.announcement(now) {
-            parts.post_to_all(&message);
+            for peer in parts.links.transport.peers() {
+                parts.links.post(peer, &message);
+            }
             if let Some(cluster) = proposed.filter(|_| writer != parts.env.options.internal.node) {
                 parts.links.post(writer, &Message::Init { cluster });
             }
@@ -484,7 +480,9 @@ impl Node {
         match parts.start_core(record) {
             Ok(phase) => {
                 parts.links.on_joined(parts.env.now());
-                parts.post_to_all(&Message::BootstrapRecord { document });
+                for peer in parts.links.transport.peers() {
+                    parts.links.post_bootstrap_record(peer, document.clone());
+                }
                 let ended = std::mem::replace(&mut self.phase, phase);
                 // The caller of `init` must find the cluster in the status.
                 self.publish_status();
@@ -510,7 +508,12 @@ impl Node {
     }
 
     /// A peer sent its bootstrap record.
-    pub(crate) fn on_bootstrap_record(&mut self, from: NodeId, document: Bytes) {
+    pub(crate) fn on_bootstrap_record(
+        &mut self,
+        from: NodeId,
+        data_channel: Incarnation,
+        document: Bytes,
+    ) {
         let Some(theirs) = BootstrapRecord::decode(&document) else {
             self.parts.links.transport.reset(
                 from,
@@ -525,7 +528,7 @@ impl Node {
         if ours.cluster != theirs.cluster {
             return parts.reject_peer(from, rejection(ours, &theirs));
         }
-        parts.links.on_identified(from);
+        parts.links.on_identified(from, data_channel);
         parts.divergence.rollback.on_identified(from);
         // An idle peer has not received our digests since it started.
         if let Some(digests) = parts.divergence.digests.message() {
