@@ -43,11 +43,3 @@ fn a_pop_that_does_not_block_is_withdrawn_with_its_client() {
 fn a_replica_whose_disk_hangs_does_not_take_its_clients_back() {
     run(830211099638..830211099639);
 }
-
-/// Regression: a worker left while its `RPOP` was being retried. The server took that for a
-/// half-close, and the pop consumed a job when the outage ended.
-#[test]
-#[ignore = "slow"]
-fn a_retry_ends_with_its_client() {
-    run(143200450408..143200450409);
-}

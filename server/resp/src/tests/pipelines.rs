@@ -134,6 +134,26 @@ async fn abandoned_write_is_dropped() {
     Client::connect(&backend).check("EXISTS k", ":0\r\n").await;
 }
 
+// Rule S15.
+#[tokio::test(start_paused = true)]
+async fn retry_in_flight_is_dropped() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    c.check("RPUSH jobs a", ":1\r\n").await;
+    backend.fail_with(Some(SubmitError::Unavailable));
+    c.send(b"RPOP jobs\r\n").await;
+
+    // The retry starts after 100 ms, and would take effect 50 ms later.
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    backend.fail_with(None);
+    backend.0.write_delay_ms.store(50, Ordering::SeqCst);
+    tokio::time::sleep(Duration::from_millis(75)).await;
+    drop(c);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(backend.take_calls().0, 3);
+    Client::connect(&backend).check("LLEN jobs", ":1\r\n").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn idle_workers_write_nothing() {
     let backend = Single::new(1);
