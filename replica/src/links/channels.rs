@@ -55,9 +55,11 @@ pub(super) struct Channels {
     pub(super) control_identified: bool,
     /// The data channel's newest epoch, or 0 if it has never been up.
     pub(super) data_epoch: Incarnation,
-    /// The data channel epoch that the peer named in its last record. The record travels on the
-    /// control channel, so it can arrive before we have even seen the previous epoch end.
-    pub(super) identified_epoch: Option<Incarnation>,
+    /// Whether the peer has sent a record that names that epoch.
+    data_identified: bool,
+    /// The last other epoch that a record has named. Records travel on the control channel, so one
+    /// can arrive before we have seen its epoch begin, or even the previous one end.
+    announced_epoch: Option<Incarnation>,
     /// Whether the peer has ever sent the bootstrap record, on any connection. We don't send rows
     /// before then, so that the peer's first `VoteSeen` can only refer to earlier runs of this
     /// process (rule A11).
@@ -141,7 +143,8 @@ impl Channels {
             data_up: false,
             control_identified: false,
             data_epoch: Incarnation(0),
-            identified_epoch: None,
+            data_identified: false,
+            announced_epoch: None,
             was_identified: false,
             identification_due: false,
             announced_address: None,
@@ -169,6 +172,7 @@ impl Channels {
     pub(super) fn on_data_channel_up(&mut self, incarnation: Incarnation) {
         self.data_up = true;
         self.data_epoch = incarnation;
+        self.data_identified = self.announced_epoch == Some(incarnation);
         self.ring_writer.reset(incarnation);
         self.ring_reader.reset(incarnation);
         self.row_writer.reset(incarnation);
@@ -207,10 +211,19 @@ impl Channels {
         self.up_since = now;
     }
 
+    /// Called when the peer's bootstrap record has named this epoch of the data channel.
+    pub(super) fn on_epoch_named(&mut self, epoch: Incarnation) {
+        if epoch == self.data_epoch {
+            self.data_identified = true;
+        } else if epoch != Incarnation(0) {
+            self.announced_epoch = Some(epoch);
+        }
+    }
+
     /// Whether the data channel is up, and the peer's bootstrap record has vouched for its epoch.
     #[inline]
     pub(super) fn is_data_identified(&self) -> bool {
-        self.data_up && self.identified_epoch == Some(self.data_epoch)
+        self.data_up && self.data_identified
     }
 
     /// Whether both channels are up but the peer's bootstrap record has not arrived.

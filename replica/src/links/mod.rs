@@ -307,7 +307,7 @@ impl Links {
     pub(crate) fn on_identified(&mut self, peer: NodeId, data_epoch: Incarnation) {
         if let Some(channels) = self.channels_of(peer) {
             channels.control_identified = true;
-            channels.identified_epoch = Some(data_epoch);
+            channels.on_epoch_named(data_epoch);
             channels.was_identified = true;
             if channels.client_address != channels.announced_address {
                 channels.client_address.clone_from(&channels.announced_address);
@@ -419,24 +419,42 @@ mod tests {
     use super::*;
     use quorate_support::network::MemoryNetwork;
 
+    const PEER: NodeId = NodeId(2);
+
+    /// Links whose data channel is in epoch 1.
+    fn connected() -> Links {
+        let transport = MemoryNetwork::new(3).endpoint(NodeId(1), &[PEER]);
+        let options = LinkOptions::of(&NodeOptions::new(NodeId(1), vec![NodeId(1), PEER], 1));
+        let mut links = Links::open(Box::new(transport), options).unwrap();
+        links.on_data_channel_up(Nanos(0), PEER, Incarnation(1));
+        links
+    }
+
+    /// Starts a new epoch of the data channel, and returns whether we accept its writes.
+    fn reconnect(links: &mut Links, epoch: u64) -> bool {
+        links.on_channel_down(PEER, Channel::Data);
+        links.on_data_channel_up(Nanos(0), PEER, Incarnation(epoch));
+        links.channels[0].is_data_identified()
+    }
+
     // Rule N6.
     #[test]
     fn a_record_may_overtake_the_loss_of_a_data_channel() {
-        let (local, peer) = (NodeId(1), NodeId(2));
-        let transport = MemoryNetwork::new(3).endpoint(local, &[peer]);
-        let options = LinkOptions::of(&NodeOptions::new(local, vec![local, peer], 1));
-        let mut links = Links::open(Box::new(transport), options).unwrap();
-        links.on_data_channel_up(Nanos(0), peer, Incarnation(1));
+        let mut links = connected();
+        links.on_identified(PEER, Incarnation(2));
+        assert!(reconnect(&mut links, 2));
+        assert!(!reconnect(&mut links, 3));
+    }
 
-        // The peer has restarted, and its new control channel is the first to reach us.
-        links.on_control_channel_up(Nanos(0), peer);
-        links.on_identified(peer, Incarnation(2));
-        links.on_channel_down(peer, Channel::Data);
-        links.on_data_channel_up(Nanos(0), peer, Incarnation(2));
+    // Rule N6.
+    #[test]
+    fn a_repeated_record_revokes_nothing() {
+        let mut links = connected();
+        for epoch in [2, 1, 0] {
+            links.on_identified(PEER, Incarnation(epoch));
+        }
+        assert!(reconnect(&mut links, 2));
+        links.on_identified(PEER, Incarnation(1));
         assert!(links.channels[0].is_data_identified());
-
-        links.on_channel_down(peer, Channel::Data);
-        links.on_data_channel_up(Nanos(0), peer, Incarnation(3));
-        assert!(!links.channels[0].is_data_identified());
     }
 }
