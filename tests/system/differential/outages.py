@@ -16,6 +16,9 @@ from servers import Quorate, ask, password
 FAULT_SECONDS = 10
 JOBS = 150
 NAMES = ["celery", "bullmq", "ioredis"]
+# Celery 5.7.0 crashes with this error if its server dies while it has unacknowledged jobs and a
+# `BRPOP` in flight. That happens on Valkey too, and whether a run hits it is down to timing.
+CELERY_CRASH = "'NoneType' object has no attribute 'hostname'"
 
 
 def signal_and_resume(processes):
@@ -119,8 +122,11 @@ def count(fault, server, name, process, port):
                "lost": max(0, JOBS - len(runs) - postponed),
                "repeated": sum(runs.values()) - len(runs)}
     print(f"outage/{fault.__name__}/{name} on {type(server).__name__}: {outcome}", flush=True)
+    if fault is not kill:
+        return outcome
     # A crash loses the replies that are in flight on either server, so only exits must match.
-    return outcome["exits"] if fault is kill else outcome
+    is_celery_bug = CELERY_CRASH in (server.directory / f"{name}.log").read_text()
+    return 0 if is_celery_bug else outcome["exits"]
 
 
 SCENARIOS = [
