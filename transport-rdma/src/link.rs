@@ -612,6 +612,9 @@ impl Link {
         };
         let cause = match status {
             Status::REMOTE_ACCESS => Cause::Rejected,
+            // An iWARP device rejects a write by terminating the connection (RFC 5040, section
+            // 5.4), so the writer may see nothing but flushed requests.
+            Status::FLUSHED if self.is_iwarp => Cause::Rejected,
             status if status.is_unreachable() => Cause::Unreachable,
             _ => Cause::Request,
         };

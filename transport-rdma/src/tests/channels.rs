@@ -430,6 +430,22 @@ fn with_iwarp_messages_use_the_stream_if_the_probe_has_passed() {
 }
 
 #[test]
+fn with_iwarp_a_few_rejected_writes_cause_no_fallback() {
+    let mut pair = Pair::with_transport(Fabric::with_profile(1, SIW), "rdma");
+    for _ in 0..4 {
+        pair.a.transport.write(B, REGION, 1 << 40, &[Bytes::from_static(&[1; 8])]).unwrap();
+        // The writer is the first to notice.
+        let deadline = Instant::now() + DEADLINE;
+        while pair.a.transport(B) == "rdma" {
+            assert!(Instant::now() < deadline, "the write was not rejected");
+            pair.a.turn();
+        }
+        pair.until_transport_is("rdma");
+    }
+    assert_eq!(pair.a.transport.status(B).fallbacks, 0);
+}
+
+#[test]
 fn with_iwarp_a_write_is_complete_after_a_read() {
     let mut pair = Pair::with_transport(Fabric::with_profile(1, SIW), "rdma");
     let reads = pair.fabric.counts().reads;

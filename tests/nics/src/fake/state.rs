@@ -399,7 +399,12 @@ impl State {
         }
         if request.length > 0 && !self.pass_region(request, receiver_domain, write) {
             self.refuse(peer);
-            return Outcome::Failed(sys::ibv_wc_status::IBV_WC_REM_ACCESS_ERR);
+            // An iWARP peer terminates the connection, and siw then flushes the writer's requests.
+            return Outcome::Failed(if self.profile.is_iwarp {
+                sys::ibv_wc_status::IBV_WC_WR_FLUSH_ERR
+            } else {
+                sys::ibv_wc_status::IBV_WC_REM_ACCESS_ERR
+            });
         }
 
         let carries = request.opcode == sys::ibv_wr_opcode::IBV_WR_RDMA_WRITE_WITH_IMM;
