@@ -61,6 +61,8 @@ pub struct Log {
     poisoned: Option<Arc<str>>,
     /// The error from the last append or flush that ran out of space.
     full: Option<Arc<str>>,
+    /// Whether the log ends in a gap, so that its next record must repeat the recovered promise.
+    ends_in_gap: bool,
     buggify: Buggify,
 }
 
@@ -188,6 +190,7 @@ impl Log {
             statistics: LogStatistics::default(),
             poisoned: None,
             full: None,
+            ends_in_gap: opened.recovered.end_lost,
             buggify: steps.map(|steps| steps.buggify.clone()).unwrap_or_default(),
         };
 
@@ -196,8 +199,9 @@ impl Log {
         // recovery used the current promise as the bound. We write that promise down now. If the
         // next record were a higher promise instead, the next recovery would distrust entries that
         // this one trusted, and that repair therefore never replaced.
-        if opened.recovered.end_lost {
-            // If this fails, the log is poisoned and the next call reports it.
+        if log.ends_in_gap {
+            // If the disk is full, the next append tries again. Any other error poisons the log,
+            // and the next call reports it.
             let _ = log.repeat_promise();
         }
         Ok((log, opened.recovered))
@@ -225,6 +229,9 @@ impl Log {
             return Err(LogError::TooLarge { bytes, bytes_max });
         }
 
+        if self.ends_in_gap {
+            self.repeat_promise()?;
+        }
         self.make_room(record_bytes(bytes as u64))?;
         self.commit_slot = self.commit_slot.max(commit_slot);
         self.promised = self.promised.max(ballot);
@@ -269,22 +276,22 @@ impl Log {
     fn truncate(&mut self, last_slot: Slot) -> Result<(), LogError> {
         self.index.truncate(last_slot);
         self.last_slot = last_slot;
-        self.repeat_promise()
+        match self.repeat_promise() {
+            // Without this record, the next start finds the old corruption and repairs it again,
+            // which is safe.
+            Err(LogError::Full { .. } | LogError::WouldBlock) => Ok(()),
+            done => done,
+        }
     }
 
     /// Stages a record that only states the promise and the last slot. It is internal to the log
     /// and gets no [`Lsn`].
+    #[cold]
     fn repeat_promise(&mut self) -> Result<(), LogError> {
-        let written = self
-            .make_room(record_bytes(0))
-            .and_then(|()| self.put(Kind::Promise, self.last_slot, self.promised, &NO_VALUE));
-        match written {
-            Ok(_) => self.describe_staged(),
-            // Without this record, the next start finds the old corruption and repairs it again,
-            // which is safe.
-            Err(LogError::Full { .. } | LogError::WouldBlock) => {}
-            Err(error) => return Err(error),
-        }
+        self.make_room(record_bytes(0))?;
+        self.put(Kind::Promise, self.last_slot, self.promised, &NO_VALUE)?;
+        self.ends_in_gap = false;
+        self.describe_staged();
         Ok(())
     }
 

@@ -2,7 +2,10 @@
 
 use crate::support::*;
 use quorate_consensus::Slot;
-use quorate_pmem_log::{LogReader, Profile, Record, StorageBackend, UnsafeShutdowns};
+use quorate_consensus::buggify::{Buggify, Point};
+use quorate_pmem_log::{
+    Log, LogReader, Profile, Record, StorageBackend, SyncSteps, UnsafeShutdowns,
+};
 use std::sync::Arc;
 
 /// A disk with one acknowledged entry, after a process crash.
@@ -37,6 +40,23 @@ fn one_lost_watermark_is_rewritten_and_two_make_the_end_unknown() {
         log.close().unwrap();
         assert!(!open(&disk).unwrap().1.end_lost);
     }
+}
+
+// Rule A10.
+#[test]
+fn a_gap_is_bounded_even_if_the_disk_was_full() {
+    let disk = crashed(&Disk::new(DIRECT));
+    lose_watermark(&disk, 0);
+    lose_watermark(&disk, 1);
+    let mut steps = SyncSteps::default();
+    steps.buggify = Buggify::new(1, Point::ALL.map(|point| u64::from(point == Point::StagedFull)));
+    let (mut log, recovered) = Log::open_stepped(disk.clone(), &options(), FRESH, &steps).unwrap();
+    assert_eq!(recovered.intact_through, Slot(1));
+
+    steps.buggify.stop();
+    log.append(&Record::Promise(ballot(2)), Slot::ZERO).unwrap();
+    log.close().unwrap();
+    assert_eq!(open(&disk).unwrap().1.intact_through, Slot(1));
 }
 
 // Rule A11.
