@@ -61,7 +61,7 @@ pub struct Log {
     poisoned: Option<Arc<str>>,
     /// The error from the last append or flush that ran out of space.
     full: Option<Arc<str>>,
-    /// Whether the log ends in a gap, so that its next record must repeat the recovered promise.
+    /// Whether recovery found the end of the log lost, and we have not repeated its promise yet.
     ends_in_gap: bool,
     buggify: Buggify,
 }

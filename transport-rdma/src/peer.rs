@@ -163,7 +163,8 @@ impl Peer {
     }
 
     /// Records that a test connection succeeded while the channel was on TCP. If the next
-    /// connection fails early too, the channel falls back to TCP immediately.
+    /// connection fails early too, the channel falls back to TCP immediately. A rejected write,
+    /// which on iWARP includes any flushed connection, gets one more try.
     pub(crate) fn rdma_works(&mut self) {
         self.penalty = self.penalty.min(PENALTY_MAX - PENALTY_FAILURE);
     }

@@ -50,15 +50,17 @@ pub(super) struct Channels {
     pub(super) control_up: bool,
     pub(super) data_up: bool,
     /// Whether the peer has sent this cluster's bootstrap record in the control channel's current
-    /// epoch. Until it has, we ignore everything that it sends or writes, because a wrong address
-    /// could have connected us to another cluster.
+    /// epoch. Until it has, we ignore its messages, because a wrong address could have connected us
+    /// to another cluster.
     pub(super) control_identified: bool,
     /// The data channel's newest epoch, or 0 if it has never been up.
     pub(super) data_epoch: Incarnation,
-    /// Whether the peer has sent a record that names that epoch.
+    /// Whether the peer has sent a bootstrap record that names that epoch. Until it has, we ignore
+    /// its writes.
     data_identified: bool,
-    /// The last other epoch that a record has named. Records travel on the control channel, so one
-    /// can arrive before we have seen its epoch begin, or even the previous one end.
+    /// The last epoch other than `data_epoch` that a bootstrap record has named. Such a record
+    /// travels on the control channel, so it can arrive before we have seen its epoch begin, or
+    /// even the previous one end.
     announced_epoch: Option<Incarnation>,
     /// Whether the peer has ever sent the bootstrap record, on any connection. We don't send rows
     /// before then, so that the peer's first `VoteSeen` can only refer to earlier runs of this
@@ -226,7 +228,7 @@ impl Channels {
         self.data_up && self.data_identified
     }
 
-    /// Whether both channels are up but the peer's bootstrap record has not arrived.
+    /// Whether both channels are up, but the peer has not identified itself on both.
     pub(super) fn is_unidentified(&self) -> bool {
         self.control_up && self.data_up && !(self.control_identified && self.is_data_identified())
     }

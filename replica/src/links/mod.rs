@@ -349,8 +349,8 @@ impl Links {
         self.channels.iter_mut().for_each(|channels| channels.up_since = now);
     }
 
-    /// Resets connections on which no bootstrap record has arrived in time, since their messages
-    /// are being ignored.
+    /// Resets the connections of peers that have not identified themselves in time, since their
+    /// messages or writes are being ignored.
     pub(crate) fn reset_unidentified(&mut self, now: Nanos) {
         let is_unidentified = |channels: &&mut Channels| channels.is_unidentified();
         for channels in self.channels.iter_mut().filter(is_unidentified) {

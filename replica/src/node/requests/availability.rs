@@ -142,7 +142,9 @@ impl Monitor {
         }
     }
 
-    /// Keeps a pause of the process from being mistaken for the start of an outage (rule S17).
+    /// Called when the process resumes after a pause. The pause may still make the replica
+    /// unavailable, but that outage is not backdated to before `now`. An outage that began before
+    /// the pause keeps counting.
     pub(crate) fn skip_process_pause(&mut self, now: Nanos) {
         self.resumed_at = now;
     }
