@@ -129,8 +129,8 @@ pub enum Command {
     Recover(RecoverArgs),
     /// Transfer leadership to another replica.
     ///
-    /// Exits with code 0 once the transfer is complete, and with 1 if the old leader is still in
-    /// place.
+    /// Exits with code 0 once the transfer is complete, with 1 if it timed out or the chosen
+    /// replica is not a voter, and with 2 if there is no leader to ask or the request fails.
     #[command(override_usage = "quorate transfer [--to <ID>] [OPTIONS]")]
     Transfer(TransferArgs),
     /// Check which transports and storage backends work on this host, and what is missing for
