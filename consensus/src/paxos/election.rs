@@ -31,6 +31,7 @@ use alloc::vec::Vec;
 pub const LATE_SLOTS: u64 = 4096;
 
 const BOUND_BY_LEASE: &str = "a lease that it granted has not expired";
+const DIVERGED_AND_AHEAD: &str = "its state has diverged, and the candidate is behind it";
 const HIGHER_PROMISE: &str = "it has promised a higher ballot";
 const VOTE_IN_DOUBT: &str = "it may have lost votes, or is no longer a voter";
 
@@ -170,6 +171,7 @@ impl Election<'_> {
             (self.is_fetching(), "it has won an election and is fetching values"),
             (is_late, "the candidate's state machine is far behind"),
             (is_bound, BOUND_BY_LEASE),
+            (self.may_withhold(commit_slot.next()), DIVERGED_AND_AHEAD),
         ];
         let objection = objections.into_iter().find(|(applies, _)| *applies);
         if let Some((_, reason)) = objection {
@@ -181,6 +183,16 @@ impl Election<'_> {
         self.state
             .outbox
             .send(from, Message::PreVoteReply { ballot, granted, promised, incarnation });
+    }
+
+    /// Whether this replica has diverged and knows that `slot` is chosen. It then refuses a
+    /// candidate for which that slot is still open (rule D2).
+    ///
+    /// Its promise would make the candidate wait for the chosen value (rule P4), which a diverged
+    /// replica may not send. If no other replica knows that the slot is chosen, every election
+    /// would wait forever. With a quorum of the others, the candidate adopts the value instead.
+    fn may_withhold(&self, slot: Slot) -> bool {
+        self.state.eligibility.has_diverged && slot <= self.state.commit_slot
     }
 
     /// Whether the cluster has a working leader, as far as this replica can see.
@@ -333,6 +345,9 @@ impl Election<'_> {
         if ballot < promised {
             self.state.outbox.send(from, Message::Nack { ballot, promised });
             return self.state.outbox.explain(refusal(HIGHER_PROMISE));
+        }
+        if self.may_withhold(first) {
+            return self.state.outbox.explain(refusal(DIVERGED_AND_AHEAD));
         }
 
         // Don't reply while a lease binds us (rule R7), unless the leader of `released` has given

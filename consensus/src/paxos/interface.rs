@@ -154,9 +154,12 @@ impl Paxos {
         self.learner().on_checkpoint(now, slot, configurations);
     }
 
-    /// Stops serving the applied values to peers, because they may differ from the other replicas'
-    /// values (rule D3).
-    pub fn discard_applied_values(&mut self) {
+    /// Reports that the state machine has diverged from the majority's, or that it agrees with it
+    /// again (rules D2, D3). In both cases the values applied so far are no longer served to peers,
+    /// because they may differ from the other replicas' values. Later values come from the
+    /// majority, and a candidate may need them.
+    pub fn set_diverged(&mut self, has_diverged: bool) {
+        self.state.eligibility.has_diverged = has_diverged;
         self.state.acceptor.window.begin_at(self.state.applied_slot.next());
         self.catch_up.trim_log(self.state.applied_slot.next());
     }

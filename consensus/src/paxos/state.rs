@@ -98,6 +98,7 @@ impl State {
                 first_ballot: None,
                 log_failed: false,
                 may_lead: true,
+                has_diverged: false,
             },
             acceptor: Acceptor::restore(promised, commit_slot, window, settings.trace.clone()),
             commit_slot,
@@ -174,6 +175,8 @@ pub(super) struct Eligibility {
     pub(super) log_failed: bool,
     /// Whether the application allows this replica to lead.
     pub(super) may_lead: bool,
+    /// Whether the state machine differs from the majority's (rule D2).
+    pub(super) has_diverged: bool,
 }
 
 /// What a corrupt log knows about its own contents. Its promise is always intact.

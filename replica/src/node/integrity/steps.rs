@@ -73,12 +73,11 @@ impl Running<'_> {
 
     /// Tells the log and the core that the agreement has changed.
     fn record_agreement(&mut self) {
-        if let Err(error) = self.parts.log.set_diverged(!self.parts.divergence.is_trusted()) {
+        let has_diverged = !self.parts.divergence.is_trusted();
+        if let Err(error) = self.parts.log.set_diverged(has_diverged) {
             self.fail_log(&error);
         }
-        // The applied entries may be the cause. Later ones come from the majority, and a candidate
-        // may need them.
-        self.core.discard_applied_values();
+        self.core.set_diverged(has_diverged);
         self.report_application();
     }
 

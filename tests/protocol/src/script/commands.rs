@@ -19,6 +19,7 @@
 //!                                  changes the membership; spare replicas have the next IDs
 //! transfer 1 [2]                   transfers leadership to 2, or to the best successor
 //! ineligible 1, eligible 1         sets whether a replica may lead
+//! diverge 1                        the state machine of 1 differs from the majority's
 //! distrust 1                       reports a clock anomaly
 //!
 //! hold-persist 2, release-persist 2    persists become durable on command only, or at once
@@ -120,7 +121,7 @@ impl Interpreter {
             "hold-persist" | "persist" | "release-persist" | "hold-apply" | "release-apply" => {
                 self.local_work(command, arguments)
             }
-            "transfer" | "ineligible" | "eligible" | "distrust" => {
+            "transfer" | "ineligible" | "eligible" | "distrust" | "diverge" => {
                 self.leadership(command, arguments)
             }
             "crash" | "restart" | "wipe" | "damage" | "trim" | "fail-log" | "pause" | "resume" => {
@@ -281,6 +282,10 @@ impl Interpreter {
         self.cluster.event(at, |core, now| match command {
             "transfer" => refused = core.transfer(now, to).err(),
             "distrust" => core.on_clock_anomaly(),
+            "diverge" => {
+                core.set_diverged(true);
+                core.set_leader_eligible(false);
+            }
             _ => core.set_leader_eligible(command == "eligible"),
         });
         if let Some(refused) = refused {
