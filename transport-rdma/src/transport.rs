@@ -785,6 +785,7 @@ impl Transport for RdmaTransport {
             control_transport: if messages_use_rdma { self.transport_name } else { "tcp" },
             configured_transport: self.transport_name,
             control_may_differ: self.is_iwarp(),
+            encrypted: tcp.encrypted && link.is_none(),
             fallbacks: entry.fallbacks,
             queued_bytes: tcp.queued_bytes + link.map_or(0, Link::queued_bytes),
             staged_bytes: entry.staged_bytes + link.map_or(0, |link| link.staged_bytes),

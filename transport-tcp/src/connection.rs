@@ -29,6 +29,8 @@ pub(crate) struct Ready {
     pub(crate) cluster: u64,
     /// Identifies the peer's process.
     pub(crate) process: u64,
+    /// The wire version that both ends have agreed on.
+    pub(crate) version: u8,
 }
 
 #[derive(Debug)]
@@ -39,6 +41,8 @@ pub(crate) struct Connection {
     pub(crate) cluster: u64,
     /// Identifies the peer's process.
     pub(crate) process: u64,
+    /// The wire version that both ends have agreed on.
+    pub(crate) version: u8,
     pub(crate) since: Instant,
     /// The socket may have data.
     pub(crate) readable: bool,
@@ -72,7 +76,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(ready: Ready, peer: NodeId, channel: Channel) -> Self {
-        let Ready { stream, unsent, epoch, cluster, process } = ready;
+        let Ready { stream, unsent, epoch, cluster, process, version } = ready;
         let mut queue = SendQueue::default();
         queue.append(&unsent);
         Self {
@@ -81,6 +85,7 @@ impl Connection {
             epoch,
             cluster,
             process,
+            version,
             since: Instant::now(),
             readable: true,
             writable: true,

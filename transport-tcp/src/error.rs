@@ -1,6 +1,7 @@
 //! Errors that occur while a connection is being set up. They are shown in the link's status.
 
 use quorate_consensus::NodeId;
+use quorate_transport::WireVersions;
 use std::io;
 
 /// Why a connection attempt or its handshake failed.
@@ -19,6 +20,12 @@ pub(crate) enum LinkError {
          secret"
     )]
     NoProof { from: NodeId },
+    #[error(
+        "no common wire version: replica {local} speaks {ours}, and replica {peer} speaks \
+         {theirs}. Upgrade the older one; the changelog says whether all replicas must be stopped \
+         for that"
+    )]
+    NoCommonVersion { local: NodeId, ours: WireVersions, peer: NodeId, theirs: WireVersions },
     #[error("rejected replica {}: {reason}", .id)]
     Rejected { id: NodeId, reason: Box<Self> },
     #[error(

@@ -90,9 +90,10 @@ impl Greeting {
             let mut wanted = HELLO_BYTES;
             if let Some(bytes) = self.received.first_chunk::<HELLO_BYTES>() {
                 let hello = Hello::decode(bytes)?;
-                wanted += usize::from(hello.rejection.unwrap_or(hello.address_bytes));
+                let text_end = wanted + usize::from(hello.rejection.unwrap_or(hello.address_bytes));
+                wanted = text_end + usize::from(hello.extension_bytes);
                 if self.received.len() == wanted {
-                    let text = printable(&self.received[HELLO_BYTES..]);
+                    let text = printable(&self.received[HELLO_BYTES..text_end]);
                     if hello.rejection.is_some() {
                         return Err(LinkError::RejectedByPeer { id: hello.from, text });
                     }

@@ -272,6 +272,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
 
         let mut reply = Hello {
+            versions: self.versions,
             channel: hello.channel,
             from: self.local,
             to: hello.from,
@@ -281,6 +282,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             proof: NO_PROOF,
             rejection: None,
             address_bytes: 0,
+            extension_bytes: 0,
         };
         // Don't reject an unknown peer until we have seen its proof, because we report it only if
         // it knows the secret.
@@ -303,6 +305,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     /// cluster that we could be a member of.
     fn is_unknown_peer(&self, greeting: &Greeting, hello: &Hello) -> bool {
         !greeting.address.is_empty()
+            && self.agree_on_version(hello).is_ok()
             && hello.to == self.local
             && hello.from != self.local
             && self.check_cluster(hello.cluster).is_ok()
@@ -336,6 +339,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     /// Assigns a connection to its channel.
     fn accept_peer(&mut self, pending: Pending, hello: &Hello) -> Result<(), LinkError> {
         let index = self.check_greeting(hello)?;
+        let version = self.agree_on_version(hello)?;
         let Greeting { stream, unsent, nonce, .. } = pending.greeting;
 
         if self.peers[index].channel(hello.channel).connection.is_some() {
@@ -349,7 +353,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
         let ours = (self.local, nonce);
         let epoch = incarnation(ours, (hello.from, hello.nonce), hello.channel);
-        let ready = Ready { stream, unsent, epoch, cluster: hello.cluster, process: hello.process };
+        let Hello { cluster, process, .. } = *hello;
+        let ready = Ready { stream, unsent, epoch, cluster, process, version };
         let slot = self.peers[index].channel(hello.channel);
         slot.token = pending.token;
         slot.ready = Some(ready);
@@ -359,6 +364,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
     /// Returns the index of the peer that sent the greeting, or the reason to reject it.
     fn check_greeting(&self, hello: &Hello) -> Result<usize, LinkError> {
+        self.agree_on_version(hello)?;
         if hello.to != self.local {
             return Err(LinkError::WrongReplica { local: self.local, to: hello.to });
         }
@@ -373,6 +379,15 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         // The peer sees a rejection before it has authenticated, so it must not reveal an address.
         self.peers[index].check_process(hello.process, self.secret.is_none())?;
         Ok(index)
+    }
+
+    fn agree_on_version(&self, hello: &Hello) -> Result<u8, LinkError> {
+        self.versions.highest_common(hello.versions).ok_or(LinkError::NoCommonVersion {
+            local: self.local,
+            ours: self.versions,
+            peer: hello.from,
+            theirs: hello.versions,
+        })
     }
 
     /// Checks that a dialing peer's certificate is valid for its address. The same CA may also sign
@@ -482,6 +497,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         let stream = self.secure(stream, Some(host(address)))?;
         let mut greeting = Greeting::new(stream, now + CONNECT_TIMEOUT, nonce);
         let hello = Hello {
+            versions: self.versions,
             channel,
             from: self.local,
             to: peer,
@@ -491,6 +507,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             proof: NO_PROOF,
             rejection: None,
             address_bytes: 0,
+            extension_bytes: 0,
         };
         greeting.queue(&hello, &self.address);
         step_connecting(greeting, address.to_owned(), now)
@@ -507,6 +524,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             self.peers[index].channel(channel).failed_proofs += 1;
         }
         let Some(hello) = received? else { return Ok(Dial::Greeting(greeting)) };
+        let version = self.agree_on_version(&hello)?;
         let id = self.peers[index].id;
         if hello.from != id {
             return Err(LinkError::WrongAddress { found: hello.from, id });
@@ -523,8 +541,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
         let epoch = incarnation((self.local, greeting.nonce), (id, hello.nonce), channel);
         let Hello { cluster, process, .. } = hello;
-        let ready =
-            Ready { stream: greeting.stream, unsent: greeting.unsent, epoch, cluster, process };
+        let Greeting { stream, unsent, .. } = greeting;
+        let ready = Ready { stream, unsent, epoch, cluster, process, version };
         self.peers[index].channel(channel).ready = Some(ready);
         Ok(Dial::Idle)
     }

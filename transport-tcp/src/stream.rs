@@ -26,6 +26,10 @@ impl Stream {
         }
     }
 
+    pub(crate) const fn is_encrypted(&self) -> bool {
+        !matches!(self, Self::Plain(_))
+    }
+
     /// Whether the other end's certificate is valid for one of `hosts`, or `None` if it presented
     /// no certificate.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "no certificates"))]

@@ -19,7 +19,7 @@ use quorate_transport::integrity::Randomness;
 use quorate_transport::region::{LentMemory, RegionTable};
 use quorate_transport::{
     BufferPool, Channel, Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
-    Signaling, Transport, Wake,
+    Signaling, Transport, WIRE_VERSIONS, Wake, WireVersions,
 };
 use rustix::event::{PollFd, PollFlags, Timespec};
 use std::hash::{BuildHasher, RandomState};
@@ -122,6 +122,7 @@ pub struct StreamTransport<C: ?Sized> {
     /// Random number that distinguishes this process from others with the same replica ID.
     pub(crate) process: u64,
     pub(crate) cluster: u64,
+    pub(crate) versions: WireVersions,
     pub(crate) secret: Option<Secret>,
     pub(crate) tls: Option<Tls>,
     /// ID of the cluster that this one was recovered from.
@@ -170,6 +171,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             local,
             process: random.word(),
             cluster,
+            versions: WIRE_VERSIONS,
             secret,
             tls,
             recovered_from: None,

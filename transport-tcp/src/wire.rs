@@ -2,10 +2,13 @@
 
 use quorate_consensus::{Incarnation, NodeId, checksum};
 use quorate_transport::integrity::mix;
-use quorate_transport::{Channel, RegionId};
+use quorate_transport::{Channel, RegionId, WireVersions};
 
 /// Length of a greeting. A rejection is followed by its reason. Any other greeting is followed by
-/// the sender's address, which may be empty.
+/// the sender's address and an extension, each of which may be empty.
+///
+/// This layout is the same in every wire version, so that any two releases can compare their
+/// ranges. A later release adds fields in the extension, which earlier ones skip.
 pub(crate) const HELLO_BYTES: usize = 64;
 /// Length of the MAC that proves the sender knows the cluster's secret.
 pub(crate) const PROOF_BYTES: usize = 16;
@@ -20,13 +23,13 @@ pub(crate) const SIDE_MESSAGE_BYTES_MAX: usize = 64 << 10;
 pub(crate) const HEADER_BYTES: usize = 48;
 
 const HELLO_MAGIC: [u8; 8] = *b"QUORATE\0";
-const WIRE_VERSION: u16 = 4;
 const FRAME_MAGIC: u16 = 0x5146;
 const FRAME_VERSION: u8 = 1;
 
 /// The greeting that each end sends first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Hello {
+    pub(crate) versions: WireVersions,
     pub(crate) channel: Channel,
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
@@ -40,6 +43,8 @@ pub(crate) struct Hello {
     pub(crate) rejection: Option<u16>,
     /// Length of the address that follows.
     pub(crate) address_bytes: u16,
+    /// Length of the extension that follows the address.
+    pub(crate) extension_bytes: u16,
 }
 
 /// Greeting decode error.
@@ -50,17 +55,6 @@ pub(crate) enum HelloError {
          port, and that TLS is on at both ends or at neither"
     )]
     Magic,
-    #[error(
-        "the peer uses wire version {0}, but this replica only supports version {WIRE_VERSION}: \
-         run compatible versions of Quorate on both"
-    )]
-    Version(u16),
-    #[error(
-        "the peer runs a pre-release build (wire version {0}), so a rolling upgrade is not \
-         possible: take a backup of the old cluster, and restore it into empty directories with \
-         this version"
-    )]
-    Obsolete(u16),
     #[error(
         "checksum mismatch in the handshake, which indicates corruption on the network or a faulty \
          peer. If this keeps happening, check the network between the hosts"
@@ -77,7 +71,7 @@ impl Hello {
     pub(crate) fn encode(&self) -> [u8; HELLO_BYTES] {
         let mut bytes = [0; HELLO_BYTES];
         bytes[0..8].copy_from_slice(&HELLO_MAGIC);
-        bytes[8..10].copy_from_slice(&WIRE_VERSION.to_le_bytes());
+        bytes[8..10].copy_from_slice(&self.versions.to_bytes());
         bytes[10] = channel_byte(self.channel);
         bytes[11] = u8::from(self.rejection.is_some());
         bytes[12..14].copy_from_slice(&self.from.0.to_le_bytes());
@@ -87,7 +81,8 @@ impl Hello {
         bytes[32..40].copy_from_slice(&self.process.to_le_bytes());
         bytes[40..56].copy_from_slice(&self.proof);
         bytes[56..58].copy_from_slice(&self.address_bytes.to_le_bytes());
-        bytes[58..60].copy_from_slice(&self.rejection.unwrap_or(0).to_le_bytes());
+        bytes[58..60]
+            .copy_from_slice(&self.rejection.unwrap_or(self.extension_bytes).to_le_bytes());
         let checksum = checksum(Incarnation(0), &bytes[..60]);
         bytes[60..64].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -96,14 +91,6 @@ impl Hello {
     pub(crate) fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Self, HelloError> {
         if bytes[0..8] != HELLO_MAGIC {
             return Err(HelloError::Magic);
-        }
-
-        let version = u16_at(bytes, 8);
-        if version < WIRE_VERSION {
-            return Err(HelloError::Obsolete(version));
-        }
-        if version > WIRE_VERSION {
-            return Err(HelloError::Version(version));
         }
 
         if u32_at(bytes, 60) != checksum(Incarnation(0), &bytes[..60]) {
@@ -116,15 +103,17 @@ impl Hello {
             _ => return Err(HelloError::Malformed),
         };
 
-        // We read the reason or address before the sender is authenticated, so its length must be
-        // bounded. One limit covers both, since a host name has at most 253 bytes (RFC 1035).
+        // We read what follows before the sender is authenticated, so its length must be
+        // bounded. One limit covers all, since a host name has at most 253 bytes (RFC 1035).
         let length = u16_at(bytes, 58);
         let address_bytes = u16_at(bytes, 56);
         if usize::from(length.max(address_bytes)) > REASON_BYTES_MAX {
             return Err(HelloError::Malformed);
         }
 
+        let is_rejection = bytes[11] != 0;
         Ok(Self {
+            versions: WireVersions::from_bytes(array(bytes, 8)),
             channel,
             from: NodeId(u16_at(bytes, 12)),
             to: NodeId(u16_at(bytes, 14)),
@@ -132,8 +121,9 @@ impl Hello {
             nonce: u64_at(bytes, 24),
             process: u64_at(bytes, 32),
             proof: array(bytes, 40),
-            rejection: (bytes[11] != 0).then_some(length),
+            rejection: is_rejection.then_some(length),
             address_bytes,
+            extension_bytes: if is_rejection { 0 } else { length },
         })
     }
 }
@@ -298,7 +288,9 @@ mod tests {
     };
 
     const HELLO: Hello = Hello {
+        versions: WireVersions { oldest: 5, newest: 7 },
         address_bytes: 14,
+        extension_bytes: 0,
         channel: Channel::Data,
         from: NodeId(3),
         to: NodeId(1),
@@ -322,7 +314,7 @@ mod tests {
         }
         encodings.push(secret.sign(b"a challenge for a client").to_vec());
         encodings.extend(kinds.map(|kind| Header { kind, ..HEADER }.encode(epoch).to_vec()));
-        quorate_support::assert_recorded("tcp.hex", encodings);
+        quorate_support::assert_recorded("tcp-5.hex", encodings);
     }
 
     #[test]

@@ -290,6 +290,13 @@ pub struct LinkStatus {
     /// devices, because the operator has nothing to fix there.
     #[cfg_attr(feature = "serde", serde(default))]
     pub control_may_differ: bool,
+    /// The wire version that both ends have agreed on. `None` while the link is down, and if the
+    /// transport doesn't negotiate one.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub wire_version: Option<u8>,
+    /// Whether the link is up and everything on it is encrypted.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub encrypted: bool,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
     /// Bytes that were copied into registered memory for the peer. A copy that serves several peers

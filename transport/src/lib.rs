@@ -21,6 +21,7 @@ pub mod measure;
 pub mod region;
 pub mod ring;
 pub mod row;
+mod wire_version;
 
 pub use contract::{
     Channel, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
@@ -28,3 +29,4 @@ pub use contract::{
 };
 pub use quorate_consensus::Incarnation;
 pub use quorate_ffi::pool::{Buffer, BufferPool};
+pub use wire_version::{WIRE_VERSIONS, WireVersions};

@@ -104,7 +104,7 @@ fn encoded(message: &Message) -> Bytes {
 
 #[test]
 fn messages_have_the_recorded_format() {
-    assert_recorded("messages.hex", messages().iter().map(encoded));
+    assert_recorded("messages-5.hex", messages().iter().map(encoded));
     for message in messages() {
         assert_eq!(decode(encoded(&message)), Ok(message));
     }

@@ -1,6 +1,6 @@
 //! The replica's side of the client protocol, without any I/O. See [`Call`].
 
-use super::wire::{ClientMessage, Cluster, ReplicaMessage, StreamOffer, VERSION};
+use super::wire::{ClientMessage, Cluster, ReplicaMessage, StreamOffer, VERSIONS};
 use quorate_replica::{Failure, GroupOutcome, Handle, Pending};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -76,7 +76,7 @@ impl ReplicaMessage {
             }
         }
         Self::Welcome {
-            version: VERSION,
+            version: VERSIONS.newest,
             node: status.node,
             cluster,
             leader: handle.leader(),

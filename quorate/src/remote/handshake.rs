@@ -22,7 +22,7 @@
 use super::request::ClientOptions;
 use super::socket::Socket;
 use super::wire::{
-    ClientMessage, ReplicaMessage, VERSION, take_client_message, take_replica_message,
+    ClientMessage, ReplicaMessage, VERSIONS, take_client_message, take_replica_message,
 };
 use bytes::{Bytes, BytesMut};
 use quorate_replica::{Failure, Reason};
@@ -33,7 +33,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Maximum size of a frame before the welcome.
-const GREETING_BYTES_MAX: usize = 256;
+const GREETING_BYTES_MAX: usize = 1024;
 
 /// A connection with or without TLS.
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -106,6 +106,8 @@ pub(super) struct Greeting {
     pub(super) incoming: BytesMut,
     /// The shard that the client asked for.
     pub(super) shard: Option<u16>,
+    /// The version that the replica has chosen. A client learns it from the welcome instead.
+    pub(super) version: u8,
 }
 
 impl Greeting {
@@ -130,13 +132,21 @@ impl Greeting {
             }
             None => stream,
         };
-        let mut greeting = Self { stream, incoming: BytesMut::new(), shard: None };
+        let mut greeting = Self { stream, incoming: BytesMut::new(), shard: None, version: 0 };
         let take = |incoming: &mut _| take_client_message(incoming, GREETING_BYTES_MAX);
 
-        let ClientMessage::Hello { shard, .. } = greeting.receive(take).await? else {
+        let ClientMessage::Hello { versions, shard } = greeting.receive(take).await? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
-        greeting.shard = shard;
+        let Some(version) = VERSIONS.highest_common(versions) else {
+            let text = format!(
+                "no common version of the client protocol: the replica speaks {VERSIONS}, and the \
+                 client speaks {versions}. Upgrade the older one"
+            );
+            greeting.refuse(&text).await?;
+            return Err(refused(&text));
+        };
+        (greeting.shard, greeting.version) = (shard, version);
         let Some(secret) = &guard.secret else { return Ok(greeting) };
         let own = nonce()?;
         greeting.send(|out| ReplicaMessage::Challenge { nonce: own }.encode(out)).await?;
@@ -199,9 +209,10 @@ impl Greeting {
         };
         #[cfg(feature = "tls")]
         let destination = if options.tls.is_some() { Destination::Certified } else { destination };
-        let mut greeting = Self { stream, incoming: BytesMut::new(), shard: options.shard };
+        let mut greeting =
+            Self { stream, incoming: BytesMut::new(), shard: options.shard, version: 0 };
 
-        let hello = ClientMessage::Hello { version: VERSION, shard: greeting.shard };
+        let hello = ClientMessage::Hello { versions: VERSIONS, shard: greeting.shard };
         greeting.send(|out| hello.encode(out)).await?;
         match (greeting.receive(take_replica_message).await?, &options.secret) {
             (ReplicaMessage::Challenge { nonce }, Some(secret)) => {
@@ -212,6 +223,7 @@ impl Greeting {
             (ReplicaMessage::Challenge { .. }, None) => {
                 Err(refused("the replica requires a secret: set `ClientOptions::secret`"))
             }
+            (refusal @ ReplicaMessage::Outcome { .. }, _) => Ok((greeting.stream, refusal)),
             (_, Some(_)) => Err(refused(
                 "the client has a secret, but the replica has none: set `Builder::client_secret` \
                  on the replica, or remove `ClientOptions::secret`",
@@ -256,7 +268,8 @@ impl Greeting {
             }
             if self.stream.read_buf(&mut self.incoming).await? == 0 {
                 let text = "the connection closed during the handshake: if this keeps happening, \
-                            check the port, and that either both ends use TLS or neither does";
+                            check the port, that the replica is not of an older release, and that \
+                            either both ends use TLS or neither does";
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
             }
         }
@@ -266,6 +279,43 @@ impl Greeting {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_transport::WireVersions;
+
+    /// Sends a hello with `versions` and an extension. Returns the chosen version or the refusal.
+    async fn greet_with(versions: WireVersions) -> Result<u8, String> {
+        let (mut client, replica) = tokio::io::duplex(4096);
+        let mut hello = BytesMut::new();
+        ClientMessage::Hello { versions, shard: Some(3) }.encode(&mut hello);
+        hello.extend_from_slice(b"later");
+        hello[0] += 5;
+        client.write_all(&hello).await.unwrap();
+
+        let guard = Guard::default();
+        if let Ok(greeting) =
+            Greeting::accept(Box::new(replica), Destination::Certified, &guard).await
+        {
+            assert_eq!(greeting.shard, Some(3));
+            return Ok(greeting.version);
+        }
+        let mut answer = BytesMut::new();
+        while client.read_buf(&mut answer).await.unwrap() > 0 {}
+        Err(format!("{:?}", take_replica_message(&mut answer)))
+    }
+
+    #[tokio::test]
+    async fn highest_common_version_is_used() {
+        assert_eq!(greet_with(WireVersions { oldest: 1, newest: 99 }).await, Ok(VERSIONS.newest));
+    }
+
+    #[tokio::test]
+    async fn refusal_names_both_ranges() {
+        for (oldest, newest) in [(1, 1), (98, 99)] {
+            let theirs = WireVersions { oldest, newest };
+            let error = greet_with(theirs).await.unwrap_err();
+            let expected = format!("replica speaks {VERSIONS}, and the client speaks {theirs}");
+            assert!(error.contains(&expected), "{error}");
+        }
+    }
 
     #[test]
     fn transcripts_have_the_recorded_format() {

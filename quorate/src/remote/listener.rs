@@ -274,6 +274,8 @@ struct Answers {
     port: Arc<Port>,
     /// The replica that serves the connection.
     handle: Handle,
+    /// The version of the protocol that both ends speak.
+    version: u8,
     bytes: AtomicUsize,
 }
 
@@ -403,13 +405,13 @@ async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io:
             return timeout(TRANSFER_TIMEOUT, greeting.refuse(&error.to_string())).await?;
         }
     };
-    let Greeting { stream, incoming, .. } = greeting;
+    let Greeting { stream, incoming, version, .. } = greeting;
     let (reader, writer) = tokio::io::split(stream);
     let notifications = handle.subscribe();
 
     // `IN_FLIGHT_MAX` bounds this queue.
     let (sender, queue) = unbounded_channel();
-    let answers = Arc::new(Answers { port, handle, bytes: AtomicUsize::new(0) });
+    let answers = Arc::new(Answers { port, handle, version, bytes: AtomicUsize::new(0) });
     let configuration = welcome(&answers, &sender);
     let serve_requests = async move {
         tokio::select! {
@@ -423,7 +425,10 @@ async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io:
 
 /// Sends a welcome, and returns the ID of the configuration in it.
 fn welcome(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>) -> u64 {
-    let welcome = ReplicaMessage::welcome(&answers.handle, answers.port.streams);
+    let mut welcome = ReplicaMessage::welcome(&answers.handle, answers.port.streams);
+    if let ReplicaMessage::Welcome { version, .. } = &mut welcome {
+        *version = answers.version;
+    }
     let _ = sender.send(Arc::clone(answers).count(&welcome, None));
     if let ReplicaMessage::Welcome { cluster, .. } = welcome { cluster.configuration } else { 0 }
 }

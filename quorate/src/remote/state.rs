@@ -7,7 +7,7 @@
 
 use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
 use super::session::{ClientSession, RETRY_AFTER};
-use super::wire::{ClientMessage, Cluster, ReplicaMessage, VERSION, take_replica_message};
+use super::wire::{ClientMessage, Cluster, ReplicaMessage, VERSIONS, take_replica_message};
 use bytes::BytesMut;
 use quorate_consensus::flow::RetryTimeout;
 use quorate_consensus::{Nanos, NodeId};
@@ -208,13 +208,13 @@ impl ClientState {
         let unusable = |why: &dyn std::fmt::Display| Reason::Remote(format!("{address}: {why}"));
         self.last_error = match greeting {
             Ok(&ReplicaMessage::Welcome {
-                version: VERSION,
+                version,
                 node,
                 leader,
                 command_bytes_max,
                 ref cluster,
                 ..
-            }) => {
+            }) if VERSIONS.contains(version) => {
                 let Err(reason) = self.on_cluster(node, cluster) else {
                     self.nodes[self.address] = Some(node);
                     self.leader = leader.or(self.leader);

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! frame    = length u32 (of what follows), kind u8, id u64, body
-//! client:    1 hello   body = "quorate", version u16, [shard u16]               (id 0)
+//! client:    1 hello   body = "quorate", versions, shard u32 (all ones: none)   (id 0)
 //!            2 group   body = one group, as in quorate_consensus::batch
 //!            3 query   body = consistency u8 (0 linearizable, 1 stale), timeout_ms u32, item
 //!            4 proof   body = nonce u64, code                                   (id 0)
 //!            5 cancel  no body: nobody waits for the query with this ID any more
-//! replica:   1 welcome body = version u16, node u16, leader u16, command_bytes_max u32,
+//! replica:   1 welcome body = version u8, node u16, leader u16, command_bytes_max u32,
 //!                             cluster u64, configuration u64, count u16,
 //!                             count * (node u16, length u16, client address),
 //!                             [port for streams u16, token u64]                  (id 0)
@@ -15,7 +15,12 @@
 //!            3 challenge body = nonce u64;  4 proof body = code                 (id 0)
 //! status:    0 applied (items)  1 forgotten (count u32)  2 gap (expected u64)      3 no session
 //!            4 rejected (code u8, text)              5 unknown (code u8, text)
+//! versions:  oldest u8, number of later ones u8
 //! ```
+//! The hello, the challenge and the refusal are the same in every version, except that a later
+//! release may append fields to the first two. The welcome names the highest version that both ends
+//! speak, and uses it.
+//!
 //! All integers are little endian, and node 0 means none. Outcomes can arrive in any order, so each
 //! carries the ID of its group or query. A replica that refuses a connection sends an outcome with
 //! ID 0 instead of its proof or welcome. `stamp_ms` is the replica's replicated time, which the
@@ -25,9 +30,10 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::NodeId;
 use quorate_replica::{Consistency, Failure, GroupOutcome, Reason};
+use quorate_transport::WireVersions;
 
-/// Protocol version.
-pub(crate) const VERSION: u16 = 1;
+/// The versions of the client protocol that this release speaks.
+pub(crate) const VERSIONS: WireVersions = WireVersions { oldest: 2, newest: 2 };
 /// Maximum size of a frame from a replica: a full budget of replies, plus one more reply of the
 /// maximum size.
 pub(crate) const FRAME_BYTES_MAX: usize = 81 << 20;
@@ -38,7 +44,7 @@ const HEADER_BYTES: usize = 13;
 /// A message from a client.
 #[derive(Clone, PartialEq, Debug)]
 pub enum ClientMessage {
-    Hello { version: u16, shard: Option<u16> },
+    Hello { versions: WireVersions, shard: Option<u16> },
     Proof { nonce: u64, code: Bytes },
     Group { id: u64, group: Bytes },
     Query { id: u64, consistency: Consistency, timeout_ms: u32, item: Bytes },
@@ -49,7 +55,7 @@ pub enum ClientMessage {
 #[derive(Clone, PartialEq, Debug)]
 pub enum ReplicaMessage {
     Welcome {
-        version: u16,
+        version: u8,
         node: NodeId,
         leader: Option<NodeId>,
         command_bytes_max: u32,
@@ -147,12 +153,10 @@ fn node(leader: Option<NodeId>) -> u16 {
 impl ClientMessage {
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Hello { version, shard } => frame(out, 1, 0, |out| {
+            Self::Hello { versions, shard } => frame(out, 1, 0, |out| {
                 out.put_slice(MAGIC);
-                out.put_u16_le(*version);
-                if let Some(shard) = shard {
-                    out.put_u16_le(*shard);
-                }
+                out.put_slice(&versions.to_bytes());
+                out.put_u32_le(shard.map_or(u32::MAX, u32::from));
             }),
             Self::Proof { nonce, code } => frame(out, 4, 0, |out| {
                 out.put_u64_le(*nonce);
@@ -170,10 +174,11 @@ impl ClientMessage {
 
     fn decode(kind: u8, id: u64, mut body: Bytes) -> Option<Self> {
         match kind {
-            1 if matches!(body.len(), 9 | 11) && body.starts_with(MAGIC) => {
+            1 if body.len() >= 9 && body.starts_with(MAGIC) => {
                 body.advance(7);
-                let version = body.get_u16_le();
-                Some(Self::Hello { version, shard: body.try_get_u16_le().ok() })
+                let versions = WireVersions::from_bytes([body.get_u8(), body.get_u8()]);
+                let shard = body.try_get_u32_le().ok().and_then(|shard| shard.try_into().ok());
+                Some(Self::Hello { versions, shard })
             }
             2 => Some(Self::Group { id, group: body }),
             5 if body.is_empty() => Some(Self::Cancel { id }),
@@ -197,7 +202,7 @@ impl ReplicaMessage {
         match self {
             Self::Welcome { version, node: own, leader, command_bytes_max, cluster, streams } => {
                 frame(out, 1, 0, |out| {
-                    out.put_u16_le(*version);
+                    out.put_u8(*version);
                     out.put_u16_le(own.0);
                     out.put_u16_le(node(*leader));
                     out.put_u32_le(*command_bytes_max);
@@ -236,8 +241,8 @@ impl ReplicaMessage {
 
     fn decode(kind: u8, id: u64, mut body: Bytes) -> Option<Self> {
         match kind {
-            1 if body.len() >= 10 => Some(Self::Welcome {
-                version: body.get_u16_le(),
+            1 if body.len() >= 9 => Some(Self::Welcome {
+                version: body.get_u8(),
                 node: NodeId(body.get_u16_le()),
                 leader: take_node(&mut body),
                 command_bytes_max: body.get_u32_le(),
@@ -248,7 +253,7 @@ impl ReplicaMessage {
                     _ => return None,
                 },
             }),
-            3 if body.len() == 8 => Some(Self::Challenge { nonce: body.get_u64_le() }),
+            3 if body.len() >= 8 => Some(Self::Challenge { nonce: body.get_u64_le() }),
             4 => Some(Self::Proof { code: body }),
             2 if body.len() >= 11 => {
                 let leader = take_node(&mut body);
@@ -368,9 +373,10 @@ mod tests {
 
     fn client_messages() -> Vec<ClientMessage> {
         let item = Bytes::from_static(b"\x01a");
+        let versions = WireVersions { oldest: 2, newest: 5 };
         vec![
-            ClientMessage::Hello { version: 1, shard: None },
-            ClientMessage::Hello { version: 1, shard: Some(0) },
+            ClientMessage::Hello { versions, shard: None },
+            ClientMessage::Hello { versions, shard: Some(0) },
             ClientMessage::Group { id: 4, group: Bytes::from_static(b"anything") },
             ClientMessage::Query {
                 id: 5,
@@ -386,7 +392,7 @@ mod tests {
             },
             ClientMessage::Proof { nonce: 7, code: Bytes::from_static(b"code") },
             ClientMessage::Cancel { id: 8 },
-            ClientMessage::Hello { version: 1, shard: Some(2) },
+            ClientMessage::Hello { versions, shard: Some(2) },
         ]
     }
 
@@ -405,7 +411,7 @@ mod tests {
         let streams = Some(StreamOffer { port: 9, token: 5 });
         let cluster = Cluster { id: 11, configuration: 4, members: vec![(node, "c:1".into())] };
         let welcome = ReplicaMessage::Welcome {
-            version: 1,
+            version: 2,
             node,
             leader,
             command_bytes_max: 77,
@@ -434,9 +440,9 @@ mod tests {
             out
         }
         let requests = client_messages().into_iter().map(|it| encoded(|out| it.encode(out)));
-        assert_recorded("client-requests.hex", requests);
+        assert_recorded("client-requests-2.hex", requests);
         let replies = replica_messages().into_iter().map(|it| encoded(|out| it.encode(out)));
-        assert_recorded("client-replies.hex", replies);
+        assert_recorded("client-replies-2.hex", replies);
         // A reason's code is its position in the table.
         assert_recorded("client-reasons.hex", REASONS.map(|reason| format!("{reason:?}")));
     }

@@ -115,7 +115,7 @@ pub fn tcp_greeting(data: &[u8]) {
     let mut bytes = [0; HELLO_BYTES];
     bytes[..hello.len()].copy_from_slice(hello);
     if mode % 2 == 1 {
-        overwrite(&mut bytes, 0, b"QUORATE\0\x01\0");
+        overwrite(&mut bytes, 0, b"QUORATE\0");
         let checksum = checksum::of(&bytes[..60]) as u32;
         overwrite(&mut bytes, 60, &checksum.to_le_bytes());
     }

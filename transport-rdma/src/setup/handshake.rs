@@ -1,15 +1,15 @@
 //! The messages that set up RDMA connections and tell the peer which memory it may write to. They
-//! are sent as side messages on the data channel's TCP connection.
+//! are sent as side messages on the data channel's TCP connection, whose greeting has already
+//! settled the wire version.
 
 use crate::control::Invitation;
 use crate::regions::Grant;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::checksum;
 use quorate_ffi::verbs::Remote;
-use quorate_transport::RegionId;
+use quorate_transport::{RegionId, WIRE_VERSIONS};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-const VERSION: u8 = 3;
 const GRANT_BYTES: usize = 24;
 /// Maximum number of grants in an offer, which is enough for two regions for each of many peers.
 const GRANTS_MAX: usize = 1024;
@@ -74,8 +74,8 @@ pub(crate) struct Offer {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
     #[error(
-        "the peer uses RDMA handshake version {0}, but this replica only supports version \
-         {VERSION}. Run the same Quorate release on both"
+        "the peer sent an RDMA handshake message in wire version {0}, but this replica only \
+         reads {WIRE_VERSIONS}. Run compatible releases on both"
     )]
     Version(u8),
     #[error(
@@ -94,7 +94,7 @@ impl Message {
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(128);
         bytes.put_u32_le(0);
-        bytes.put_u8(VERSION);
+        bytes.put_u8(WIRE_VERSIONS.oldest);
 
         match self {
             Self::Offer(offer) => {
@@ -150,7 +150,7 @@ impl Message {
         }
 
         let version = take(&mut bytes, 1)?.get_u8();
-        if version != VERSION {
+        if !WIRE_VERSIONS.contains(version) {
             return Err(DecodeError::Version(version));
         }
 
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn messages_have_the_recorded_format() {
         quorate_support::assert_recorded(
-            "rdma-handshake.hex",
+            "rdma-handshake-5.hex",
             messages().iter().map(Message::encode),
         );
     }

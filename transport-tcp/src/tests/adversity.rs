@@ -5,7 +5,7 @@ use crate::wire::{Header, Hello, Kind, NO_PROOF};
 use crate::{BindError, PENDING_MAX, SEND_QUEUE_BYTES_MAX, TcpTransport};
 use bytes::Bytes;
 use quorate_consensus::{Incarnation, NodeId};
-use quorate_transport::{Channel, Event, PostError, RegionId, Transport};
+use quorate_transport::{Channel, Event, PostError, RegionId, Transport, WireVersions};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
@@ -127,6 +127,8 @@ fn invalid_greetings_are_rejected_with_a_reason() {
     let mut running = listener();
     let good = Hello {
         address_bytes: 0,
+        extension_bytes: 0,
+        versions: quorate_transport::WIRE_VERSIONS,
         channel: Channel::Data,
         from: B,
         to: A,
@@ -140,18 +142,15 @@ fn invalid_greetings_are_rejected_with_a_reason() {
         (Hello { cluster: 8, ..good }, "wrong cluster"),
         (Hello { to: NodeId(5), ..good }, "reached replica 1, but was meant for replica 5"),
         (Hello { from: NodeId(9), ..good }, "replica 9 is not a peer"),
+        (Hello { versions: WireVersions { oldest: 4, newest: 4 }, ..good }, "2 speaks version 4"),
     ];
     for (hello, expected) in cases {
         let reason = rejection(&mut running, &hello.encode());
         assert!(reason.contains(expected), "\"{reason}\" does not contain \"{expected}\"");
     }
 
-    // The connection is closed without a reason if the data is not a greeting of this version.
-    let mut other_version = good.encode();
-    other_version[8] = 99;
-    for bytes in [other_version, [b'G'; 64]] {
-        assert_eq!(rejection(&mut running, &bytes), "");
-    }
+    // The connection is closed without a reason if the data is not a greeting.
+    assert_eq!(rejection(&mut running, &[b'G'; 64]), "");
 
     assert_eq!(running.transport.statistics().refused, 5);
     assert!(running.events.is_empty(), "{:?}", running.events);

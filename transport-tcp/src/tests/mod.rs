@@ -14,6 +14,7 @@ mod pipes;
 mod streams;
 #[cfg(feature = "tls")]
 mod tls;
+mod versions;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
@@ -130,6 +131,8 @@ impl RawPeer {
             proof,
             rejection: None,
             address_bytes: 0,
+            extension_bytes: 0,
+            versions: quorate_transport::WIRE_VERSIONS,
         };
         for piece in hello.encode().chunks(length) {
             stream.write_all(piece).unwrap();

@@ -150,6 +150,8 @@ fn greeting_without_a_proof_has_no_effect() {
             proof,
             rejection: None,
             address_bytes: 0,
+            extension_bytes: 0,
+            versions: quorate_transport::WIRE_VERSIONS,
         };
         let mut stream = TcpStream::connect(a.transport.local_addr()).unwrap();
         stream.write_all(&hello.encode()).unwrap();

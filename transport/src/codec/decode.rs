@@ -1,9 +1,8 @@
 //! Decodes [`Message`]s. Invalid input never causes a panic, or an allocation larger than the input
 //! itself.
 
-use super::{
-    ENTRY_OVERHEAD_BYTES, MAGIC, MESSAGE_BYTES_MAX, PREFIX_BYTES, RUN_BYTES, VERSION, kind,
-};
+use super::{ENTRY_OVERHEAD_BYTES, MAGIC, MESSAGE_BYTES_MAX, PREFIX_BYTES, RUN_BYTES, kind};
+use crate::WIRE_VERSIONS;
 use crate::integrity::{word32, word64};
 use bytes::Bytes;
 use quorate_consensus::{
@@ -40,7 +39,7 @@ pub enum DecodeError {
     Magic,
     /// An incompatible release wrote the message.
     #[error(
-        "the peer uses message version {0}, but this release only reads version {VERSION}; run \
+        "the peer uses wire version {0}, but this release only reads {WIRE_VERSIONS}; run \
          compatible releases on all replicas"
     )]
     Version(u8),
@@ -87,7 +86,7 @@ pub fn decode(message: Bytes) -> Result<Message, DecodeError> {
         return Err(DecodeError::Magic);
     }
 
-    if message[2] != VERSION {
+    if !WIRE_VERSIONS.contains(message[2]) {
         return Err(DecodeError::Version(message[2]));
     }
 

@@ -28,7 +28,9 @@ pub const ENTRY_OVERHEAD_BYTES: usize = 32;
 pub const MESSAGE_OVERHEAD_BYTES: usize = 72;
 
 const MAGIC: [u8; 2] = *b"QM";
-const VERSION: u8 = 3;
+/// The wire version that messages are written in. Every peer that connects can read it, as long as
+/// no later version has changed the message.
+const VERSION: u8 = crate::WIRE_VERSIONS.oldest;
 const PREFIX_BYTES: usize = 16;
 const RUN_BYTES: usize = 24;
 

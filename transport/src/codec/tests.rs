@@ -324,7 +324,7 @@ fn large_value_shares_a_message_only_if_it_is_half_of_it() {
 
 #[test]
 fn every_kind_has_a_recorded_format() {
-    let text = std::fs::read_to_string(quorate_support::recorded("messages.hex")).unwrap();
+    let text = std::fs::read_to_string(quorate_support::recorded("messages-5.hex")).unwrap();
     for kind in 0..=u8::MAX {
         let exists = decode(forged(kind, &[], &[])) != Err(DecodeError::Kind(kind));
         let is_recorded = text.lines().any(|line| line[6..8] == format!("{kind:02x}"));
