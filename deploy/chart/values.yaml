@@ -10,8 +10,8 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Run a job that creates the cluster if every replica's volume is empty. Turn this off once the
-# cluster exists, so that an upgrade after the loss of all volumes does not start an empty one.
+# On install, run a job that creates the cluster if every replica's volume is empty. Upgrades never
+# run it. Tools that render every change as an install, such as Argo CD, must turn this off later.
 init: true
 
 # Start the pods without running the replicas, so that you can use `quorate restore` or
@@ -52,14 +52,18 @@ existingSecret: ""
 backup:
   # A cron schedule, such as "0 3 * * *". Empty for no scheduled backups.
   schedule: ""
-  # An existing PersistentVolumeClaim, with space for `keep` + 1 backups.
+  # An existing PersistentVolumeClaim, with space for `keep` + 1 backups. Backups of an earlier
+  # cluster, such as the one that you restored from, stay until you delete them.
   claimName: ""
   keep: 7
   timeoutSeconds: 7200
 
 tls:
-  # A Secret with `tls.crt`, `tls.key` and `ca.crt`, such as one from cert-manager. Setting it enables
-  # TLS for clients and between replicas. Decide on this when you first install the chart.
+  # TLS for clients and between replicas. Without it, clients send their passwords in clear text.
+  # Decide on this when you first install the chart.
+  enabled: true
+  # A Secret with `tls.crt`, `tls.key` and `ca.crt`, such as one from cert-manager. By default, the
+  # StatefulSet's name followed by `-tls`.
   secretName: ""
 
 monitoring:
@@ -71,6 +75,9 @@ monitoring:
 
 rdma:
   enabled: false
+  # RDMA carries the log in clear text. To combine it with TLS, declare that nobody else can read or
+  # write on the fabric.
+  trustedFabric: false
   # The resource name that the RDMA device plugin advertises.
   resource: rdma/rdma_shared_device_a
   # The network attachment that gives the pod an IP address on that device.

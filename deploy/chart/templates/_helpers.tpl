@@ -15,6 +15,15 @@
 {{ .Values.existingSecret | default (include "quorate.name" .) }}
 {{- end }}
 
+{{/* The Secret with the certificate, or nothing without TLS. `--reuse-values` may omit `enabled`. */}}
+{{- define "quorate.tlsSecretName" -}}
+{{- if ne (toString .Values.tls.enabled) "false" -}}
+  {{- .Values.tls.secretName | default (print (include "quorate.name" .) "-tls") -}}
+{{- else if .Values.tls.secretName -}}
+  {{- fail "`tls.secretName` has no effect with `tls.enabled: false`: remove one of them" -}}
+{{- end -}}
+{{- end }}
+
 {{- define "quorate.labels" -}}
 app.kubernetes.io/name: quorate
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -59,7 +68,7 @@ volumes:
         - secret:
             name: {{ include "quorate.secretName" . }}
             items: [{key: secret, path: secret}, {key: users, path: users}]
-        {{- with .Values.tls.secretName }}
+        {{- with include "quorate.tlsSecretName" . }}
         - secret: {name: {{ . }}}
         {{- end }}
 {{- end }}
@@ -88,7 +97,7 @@ env:
         name: {{ include "quorate.secretName" . }}
         key: {{ if .Values.secret }}login{{ else }}password-ops{{ end }}
   - {name: QUORATE_AUTH, value: "ops:$(PASSWORD)"}
-  {{- if .Values.tls.secretName }}
+  {{- if include "quorate.tlsSecretName" . }}
   - {name: QUORATE_TLS_CA, value: /etc/quorate/ca.crt}
   {{- end }}
 {{- end }}

@@ -28,16 +28,23 @@ spec:
                 claimName: {{ required "scheduled backups need backup.claimName" .Values.backup.claimName | quote }}
           containers:
             - name: quorate
-              # Old backups are deleted only after the new one is complete and verified.
+              # Old backups are deleted only after the new one is complete and verified, and only if
+              # they come from the same cluster. Otherwise a cluster that was created empty after a
+              # disaster would rotate out the backups of the lost one.
               command:
                 - sh
                 - -ec
                 - |
                   cd /backups
-                  rm -f {{ $name }}.*.backup.unfinished
-                  quorate backup --config /etc/quorate/{{ $name }}-0.toml \
-                      "{{ $name }}.$(date -u +%Y%m%dT%H%M%SZ).backup"
-                  set -- {{ $name }}.*.backup
+                  new={{ $name }}.new
+                  rm -f $new $new.unfinished
+                  report=$(quorate backup --config /etc/quorate/{{ $name }}-0.toml $new)
+                  echo "$report"
+                  cluster=${report#* of cluster }
+                  cluster=${cluster%%[!0-9a-f]*}
+                  mv -v $new "{{ $name }}.$cluster.$(date -u +%Y%m%dT%H%M%SZ).backup"
+                  [ ${#cluster} = 16 ] || { echo "cannot tell the backup's cluster" >&2; exit 1; }
+                  set -- {{ $name }}.$cluster.*.backup
                   while [ $# -gt {{ int .Values.backup.keep }} ]; do rm -v "$1"; shift; done
               {{- include "quorate.jobContainer" . | nindent 14 }}
                 - {name: backups, mountPath: /backups}

@@ -54,10 +54,10 @@ spec:
             defaultMode: 288 # 0440
             sources:
               - configMap: {name: {{ $name }}-check}
+              # Optional, so that the check fails right away if a Secret is missing.
               {{- if not .Values.secret }}
-              # Optional, so that the check fails right away if the Secret is missing.
               - secret: {name: {{ include "quorate.secretName" . }}, optional: true}
               {{- end }}
-              {{- with .Values.tls.secretName }}
-              - secret: {name: {{ . }}}
+              {{- with include "quorate.tlsSecretName" . }}
+              - secret: {name: {{ . }}, optional: true}
               {{- end }}

@@ -1,15 +1,21 @@
 {{- $name := include "quorate.name" . }}
 {{- $replica := dict "directory" "/data/log" "secret_file" "/etc/quorate/secret" "readmit" true "listen_peer" "[::]:7101" }}
 {{- $client := dict "listen" "[::]:6379" "users" "/etc/quorate/users" }}
-{{- if .Values.tls.secretName }}
+{{- if include "quorate.tlsSecretName" . }}
   {{- $files := dict "tls_certificate" "/etc/quorate/tls.crt" "tls_key" "/etc/quorate/tls.key" }}
   {{- $_ := merge $client $files }}
   {{- $_ := merge $replica $files (dict "tls_ca" "/etc/quorate/ca.crt") }}
 {{- end }}
 {{- if .Values.rdma.enabled }}
   {{- $_ := merge $replica (dict "transport" "rdma" "dedicated_core" -1) }}
+  {{- if and (include "quorate.tlsSecretName" .) (not .Values.rdma.trustedFabric) }}
+    {{- fail "RDMA carries the log in clear text, even with TLS: set `rdma.trustedFabric: true` if nobody else can read or write on the fabric" }}
+  {{- end }}
 {{- end }}
 {{- $defaults := dict "replica" $replica "client" $client "metrics" (dict "listen" "[::]:9101") }}
+{{- if and .Values.rdma.enabled .Values.rdma.trustedFabric }}
+  {{- $_ := set $defaults "rdma" (dict "trusted_fabric" true) }}
+{{- end }}
 {{- $sections := mergeOverwrite $defaults (deepCopy .Values.config) }}
 # One file per pod, identical except for the replica ID. The admin pod's file has the cluster size
 # in its name, so that it never acts on the member list from an earlier or later release.
