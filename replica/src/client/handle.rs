@@ -132,10 +132,10 @@ impl Handle {
     /// Like [`Handle::propose`], but lets `write` build a command of `length` bytes directly in the
     /// batch. On an RDMA leader, the NIC then sends those very bytes to all followers.
     ///
-    /// `write` runs before this method returns, and must fill the whole buffer, which may still
-    /// contain parts of earlier commands. It is not called if the command is rejected at once, for
-    /// example because `length` exceeds [`Handle::command_bytes_max`]. If it panics, nothing is
-    /// proposed. Other callers don't wait for a slow `write`.
+    /// `write` runs before this method returns, and gets a buffer of zeros. It is not called if the
+    /// command is rejected at once, for example because `length` exceeds
+    /// [`Handle::command_bytes_max`]. If it panics, nothing is proposed. Other callers don't wait
+    /// for a slow `write`.
     ///
     /// ```
     /// # fn store(replica: &quorate_replica::Handle, image: &std::fs::File) {
@@ -155,6 +155,11 @@ impl Handle {
         }
 
         let key = self.batch_key(None);
+        let write = |command: &mut [u8]| {
+            // The buffer may have held other callers' commands.
+            command.fill(0);
+            write(command);
+        };
         let add = |batches: &SharedBatches<_>| batches.append_with(key, length, write);
         Pending::batched(self.shared.propose(item_bytes(length), add)).single()
     }
