@@ -340,7 +340,7 @@ fn config_check_reports_files_that_everybody_can_read() {
     let cluster = Generated::new(1);
     assert!(!cluster.succeed("config check").contains("chmod"));
     chmod(&cluster.file(1, "secret"), 0o644);
-    assert!(cluster.succeed("config check").contains("chmod o="));
+    cluster.fail("config check", "secret is accessible to every user on this host");
     chmod(&cluster.file(1, "replica.key"), 0o644);
     cluster.fail("config check", "replica.key is accessible to every user on this host");
 }

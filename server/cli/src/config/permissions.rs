@@ -20,23 +20,22 @@ fn open_to_everybody(file: &Path) -> String {
     format!("{0} is accessible to every user on this host: run `chmod o= {0}`", quoted(file))
 }
 
-/// Checks that no private key is accessible to every user.
+/// Checks that no private key, secret or login is accessible to every user.
 ///
 /// # Errors
 /// If one is. The message gives the file and the command that fixes it.
 pub fn check_keys_are_private(config: &Config) -> Result<()> {
-    let mut keys = [&config.replica.tls_key, &config.client.tls_key].into_iter().flatten();
-    match keys.find(|key| is_open_to_everybody(key)) {
+    let Config { replica, client, .. } = config;
+    let keys = [&replica.tls_key, &client.tls_key, &replica.secret_file, &client.admin_login_file];
+    match keys.into_iter().flatten().find(|key| is_open_to_everybody(key)) {
         Some(key) => bail!(open_to_everybody(key)),
         None => Ok(()),
     }
 }
 
-/// Logs a warning for every other credentials file that is accessible to every user.
+/// Logs a warning if the users file, which may hold only hashes, is accessible to every user.
 pub fn warn_about_open_credentials(config: &Config) {
-    let Config { replica, client, .. } = config;
-    let files = [&replica.secret_file, &client.users, &client.admin_login_file];
-    for file in files.into_iter().flatten().filter(|file| is_open_to_everybody(file)) {
+    if let Some(file) = config.client.users.as_ref().filter(|file| is_open_to_everybody(file)) {
         tracing::warn!("{}", open_to_everybody(file));
     }
 }
