@@ -305,17 +305,18 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 //
 // listen                              The address to bind, if it is not the member's address.
 // secret                              At least 16 random bytes, the same on all replicas. It
-//                                     authenticates, but does not encrypt. Listening beyond
+//                                     authenticates them and encrypts TCP. Listening beyond
 //                                     loopback needs a secret, TLS or trusted_network.
 // tls_certificate                     A PEM file with a certificate for the member's address,
 //                                     which allows serverAuth and clientAuth. All replicas must
-//                                     use TLS if one does. It does not cover the log entries that
-//                                     are sent over RDMA or shared memory.
+//                                     use TLS if one does. With RDMA, it needs trusted_fabric.
 // tls_key                             A PEM file with the certificate's private key.
 // tls_ca                              A PEM file with the CAs of the replicas' certificates. The
 //                                     three files are read when you set these options, so restart
 //                                     the replica after you renew them.
 // trusted_network             false   "true" lets anyone who can connect act as a member.
+// trusted_fabric              false   "true" allows TLS together with RDMA, which carries the log
+//                                     in clear text.
 //
 // transport                   tcp     "tcp", "rdma" or "shm:FILE". RDMA falls back to TCP if it is
 //                                     not available, which the status reports. Shared memory is

@@ -35,6 +35,7 @@ pub struct Options {
     tls_key: Option<Pem>,
     tls_ca: Option<Pem>,
     trusted_network: bool,
+    trusted_fabric: bool,
     transport: Transport,
     adapter: AdapterOptions,
     node: NodeOptions,
@@ -75,6 +76,7 @@ impl Options {
             "tls_key" => self.tls_key = Some(pem()?),
             "tls_ca" => self.tls_ca = Some(pem()?),
             "trusted_network" => self.trusted_network = value.parse()?,
+            "trusted_fabric" => self.trusted_fabric = value.parse()?,
             "transport" => {
                 self.transport = match (value, value.strip_prefix("shm:")) {
                     ("tcp", _) => Transport::Tcp,
@@ -166,6 +168,9 @@ impl Options {
         if self.trusted_network {
             builder = builder.trusted_network();
         }
+        if self.trusted_fabric {
+            builder = builder.trusted_fabric();
+        }
         Ok(match &self.transport {
             Transport::Tcp => builder,
             Transport::Rdma => builder.rdma_with(self.adapter.clone()),
@@ -228,17 +233,18 @@ pub unsafe extern "C" fn quorate_options_add_member(
 ///
 /// listen                              The address to bind, if it is not the member's address.
 /// secret                              At least 16 random bytes, the same on all replicas. It
-///                                     authenticates, but does not encrypt. Listening beyond
+///                                     authenticates them and encrypts TCP. Listening beyond
 ///                                     loopback needs a secret, TLS or trusted_network.
 /// tls_certificate                     A PEM file with a certificate for the member's address,
 ///                                     which allows serverAuth and clientAuth. All replicas must
-///                                     use TLS if one does. It does not cover the log entries that
-///                                     are sent over RDMA or shared memory.
+///                                     use TLS if one does. With RDMA, it needs trusted_fabric.
 /// tls_key                             A PEM file with the certificate's private key.
 /// tls_ca                              A PEM file with the CAs of the replicas' certificates. The
 ///                                     three files are read when you set these options, so restart
 ///                                     the replica after you renew them.
 /// trusted_network             false   "true" lets anyone who can connect act as a member.
+/// trusted_fabric              false   "true" allows TLS together with RDMA, which carries the log
+///                                     in clear text.
 ///
 /// transport                   tcp     "tcp", "rdma" or "shm:FILE". RDMA falls back to TCP if it is
 ///                                     not available, which the status reports. Shared memory is

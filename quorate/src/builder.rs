@@ -43,6 +43,8 @@ pub struct Builder {
     #[cfg(feature = "client")]
     pub(crate) guard: crate::remote::Guard,
     pub(crate) is_network_trusted: bool,
+    #[cfg(feature = "rdma")]
+    is_fabric_trusted: bool,
     pub(crate) network: Network,
     pub(crate) adjustments: Adjustments,
     pub(crate) options: Option<NodeOptions>,
@@ -139,6 +141,8 @@ impl Replica {
             #[cfg(feature = "client")]
             guard: crate::remote::Guard::default(),
             is_network_trusted: false,
+            #[cfg(feature = "rdma")]
+            is_fabric_trusted: false,
             network: Network::Tcp,
             adjustments: Adjustments::default(),
             options: None,
@@ -283,7 +287,8 @@ impl Builder {
         self
     }
 
-    /// Sets the secret that replicas use to authenticate each other.
+    /// Sets the secret that replicas use to authenticate each other. It also encrypts their
+    /// connections, with TLS 1.3 and without certificates. RDMA carries the log in clear text.
     ///
     /// The secret must be the same on all replicas and contain at least 16 random bytes. A replica
     /// that listens on anything other than loopback needs a secret, TLS or
@@ -306,8 +311,19 @@ impl Builder {
         self
     }
 
-    /// Enables TLS for connections between replicas and from `Client`s. If one replica in a cluster
-    /// uses TLS, all of them must.
+    /// Allows TLS together with [`Builder::rdma`].
+    ///
+    /// The NIC writes the log into the followers' memory in clear text, so call this only if nobody
+    /// else can read or write on the RDMA fabric.
+    #[cfg(feature = "rdma")]
+    #[must_use]
+    pub fn trusted_fabric(mut self) -> Self {
+        self.is_fabric_trusted = true;
+        self
+    }
+
+    /// Enables TLS with certificates for connections between replicas and from `Client`s. If one
+    /// replica in a cluster uses it, all of them must. With RDMA, it requires `trusted_fabric`.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn tls(mut self, tls: crate::tls::Tls) -> Self {
@@ -709,6 +725,13 @@ impl Builder {
             && let Some(adapter) = self.rdma_options()?
         {
             use quorate_transport_rdma::{RdmaOptions, RdmaTransport};
+            if matches!(device, Device::Nic) && options.tls.is_some() && !self.is_fabric_trusted {
+                return Err(StartError::option(
+                    "trusted_fabric",
+                    "TLS is configured, but RDMA would carry the log in clear text: use TCP, or \
+                     set `trusted_fabric` if nobody else can read or write on the RDMA fabric",
+                ));
+            }
             let options = RdmaOptions { tcp: options, adapter };
             return match RdmaTransport::bind(&device.verbs()?, options) {
                 Ok(transport) => Ok(Box::new(transport)),

@@ -4,7 +4,9 @@ use quorate::options::StorageBackend;
 use quorate::{Builder, Client, ClientOptions, Replica, Secret};
 use quorate_rig::machines::Counter;
 use quorate_rig::{TIMEOUT, loopback_addresses};
+use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const OF_REPLICAS: &str = "the secret of the replicas";
@@ -47,27 +49,40 @@ fn client_port_demands_a_secret_of_the_clients_and_not_that_of_the_replicas() {
     }
 }
 
-/// Forwards the first connections on `listener` to `target`, as an attacker or a NAT router would.
-fn relay(listener: TcpListener, target: SocketAddr) {
+/// Forwards the first connections on `listener` to `target`, as a NAT router would. Returns a record
+/// of the traffic.
+fn relay(listener: TcpListener, target: SocketAddr) -> Arc<Mutex<Vec<u8>>> {
+    let seen = Arc::<Mutex<Vec<u8>>>::default();
+    let record = Arc::clone(&seen);
     std::thread::spawn(move || {
         for client in listener.incoming().take(100).flatten() {
             let Ok(replica) = TcpStream::connect(target) else { return };
             let copies = (client.try_clone().unwrap(), replica.try_clone().unwrap());
             for (mut from, mut to) in [(client, replica), (copies.1, copies.0)] {
-                std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+                let record = Arc::clone(&record);
+                std::thread::spawn(move || {
+                    let mut buffer = [0; 4096];
+                    while let Ok(length @ 1..) = from.read(&mut buffer) {
+                        record.lock().unwrap().extend_from_slice(&buffer[..length]);
+                        let _ = to.write_all(&buffer[..length]);
+                    }
+                });
             }
         }
     });
+    seen
 }
 
 #[test]
-fn a_proof_for_one_address_is_worthless_at_a_replica_with_another() {
-    let [attacker, router] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [foreign, alias] = [&attacker, &router].map(|it| it.local_addr().unwrap());
-    let (address, _replica) = start(builder().client_secret(NEW).client_alias(alias));
-    relay(attacker, address);
-    relay(router, address);
+fn client_secret_hides_commands_from_a_relay() {
+    const CANARY: &[u8] = b"card 4111-1111-1111-1111";
+    let router = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut options = ClientOptions::new([router.local_addr().unwrap().to_string()]);
+    options.secret = Some(NEW.into());
+    let (address, _replica) = start(builder().client_secret(NEW));
+    let seen = relay(router, address);
 
-    assert_served(true, alias, Some(NEW));
-    assert_served(false, foreign, Some(NEW));
+    Client::with_options(options).unwrap().propose(CANARY).wait().unwrap();
+    let seen = seen.lock().unwrap();
+    assert!(seen.len() > CANARY.len() && !seen.windows(CANARY.len()).any(|it| it == CANARY));
 }

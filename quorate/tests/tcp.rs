@@ -114,3 +114,45 @@ fn failed_init_gives_the_link_error() {
         init.wait().unwrap_err().to_string().contains("link to replica 1: cannot connect")
     });
 }
+
+struct Echo;
+
+impl StateMachine for Echo {
+    fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
+        reply.extend_from_slice(command);
+    }
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    quorate_rig::no_checkpoints!();
+}
+
+/// The buffers come from the TCP transport's pool, which reuses them.
+#[test]
+fn propose_with_starts_from_zeros() {
+    let directory = disk();
+    let builder = Replica::builder(1).members(loopback_addresses(1)).directory(directory.path());
+    let builder = builder.adjust(|options| options.unstable.cache_bytes_max = 0);
+    let replica = builder.start(Echo).inspect(crate::init).unwrap();
+    let handle = replica.handle();
+    for length in [8 << 10, 100 << 10] {
+        for _ in 0..40 {
+            handle.propose(&vec![7; length]).wait().unwrap();
+            let command = handle.propose_with(length, |_| {}).wait().unwrap();
+            assert!(command == vec![0; length], "a command of {length} bytes has another's bytes");
+        }
+    }
+}
+
+#[test]
+fn tls_with_rdma_needs_a_trusted_fabric() {
+    let builder = || {
+        let tls = quorate::tls::Tls::new(|| panic!("no connection uses it"));
+        Replica::builder(1).members(loopback_addresses(1)).tls(tls)
+    };
+    let is_refused = |builder: quorate::Builder| matches!(builder.build_transport(), Err(StartError::Options(it)) if it.option == "trusted_fabric");
+    assert!(is_refused(builder().rdma()));
+    assert!(is_refused(builder().rdma().trusted_network()));
+    assert!(!is_refused(builder().rdma().trusted_fabric()));
+    assert!(!is_refused(builder().shared_memory(disk().path().join("shm"))));
+}

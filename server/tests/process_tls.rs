@@ -371,6 +371,8 @@ fn replicas_encrypt_their_connections() {
     cluster.restart(leader);
     client.insist("SET key value");
     cluster.converged();
+    let status = text(&quorate(&["status", "--addr", &cluster.address(leader)]));
+    assert!(status.contains("The links between replicas are encrypted."), "{status}");
 }
 
 // Rule N10.

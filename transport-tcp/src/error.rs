@@ -152,7 +152,6 @@ pub(crate) fn connection_lost(error: &io::Error) -> String {
 /// Describes an I/O error and what to do about it.
 fn explain(error: &io::Error) -> String {
     // When rustls receives plaintext, it only reports `InvalidContentType`.
-    #[cfg(feature = "tls")]
     if let Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) =
         error.get_ref().and_then(|cause| cause.downcast_ref())
     {
@@ -160,7 +159,6 @@ fn explain(error: &io::Error) -> String {
                 replicas or on neither"
             .into();
     }
-    #[cfg(feature = "tls")]
     if let Some(rustls::Error::InvalidCertificate(_)) =
         error.get_ref().and_then(|cause| cause.downcast_ref())
     {
@@ -172,7 +170,7 @@ fn explain(error: &io::Error) -> String {
     format!("{error}. If this keeps happening, look for the reason in the peer's log")
 }
 
-#[cfg(all(test, feature = "tls"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -3,7 +3,9 @@
 use crate::connection::truncated;
 use crate::error::LinkError;
 use crate::receiver::printable;
+use crate::secret::End;
 use crate::stream::Stream;
+use crate::throwaway;
 use crate::wire::{HELLO_BYTES, Hello};
 use mio::Token;
 use std::io::{self, Read, Write};
@@ -25,6 +27,9 @@ pub(crate) struct Greeting {
     /// The address that the peer has advertised; empty if it has not.
     pub(crate) address: String,
     received: Vec<u8>,
+    /// The dialer's first greeting and the listener's answer, exactly as they were sent.
+    opening: Vec<u8>,
+    has_begun_proofs: bool,
 }
 
 impl Greeting {
@@ -38,6 +43,8 @@ impl Greeting {
             unsent: Vec::new(),
             address: String::new(),
             received: Vec::with_capacity(HELLO_BYTES),
+            opening: Vec::new(),
+            has_begun_proofs: false,
         }
     }
 
@@ -50,8 +57,11 @@ impl Greeting {
             Some(_) => Hello { rejection: Some(length), ..*hello },
             None => Hello { address_bytes: length, ..*hello },
         };
-        self.unsent.extend_from_slice(&header.encode());
-        self.unsent.extend_from_slice(text.as_bytes());
+        let bytes = [&header.encode(), text.as_bytes()].concat();
+        self.unsent.extend_from_slice(&bytes);
+        if !self.has_begun_proofs {
+            self.opening.extend_from_slice(&bytes);
+        }
         self.sent = Some(*hello);
     }
 
@@ -101,6 +111,9 @@ impl Greeting {
                     if !text.is_empty() {
                         self.address = text;
                     }
+                    if !self.has_begun_proofs {
+                        self.opening.extend_from_slice(&self.received);
+                    }
                     self.received.clear();
                     return Ok(Some(hello));
                 }
@@ -118,6 +131,33 @@ impl Greeting {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(LinkError::Lost(error)),
             }
+        }
+    }
+
+    /// Ends the opening, and encrypts what follows unless certificates already do.
+    pub(crate) fn begin_proofs(&mut self, end: End) -> io::Result<()> {
+        self.has_begun_proofs = true;
+        if !self.stream.is_encrypted() {
+            let peer = matches!(end, End::Dialer).then(throwaway::server_name);
+            let session = throwaway::config()?.session(peer)?;
+            self.stream.encrypt(session, std::mem::take(&mut self.unsent));
+        }
+        Ok(())
+    }
+
+    pub(crate) const fn has_begun_proofs(&self) -> bool {
+        self.has_begun_proofs
+    }
+
+    /// Returns the bytes that the proofs cover, or `None` while the TLS handshake is in progress.
+    pub(crate) fn transcript(&mut self) -> Result<Option<Vec<u8>>, LinkError> {
+        match self.stream.binding() {
+            Ok(binding) => Ok(Some([&binding[..], &self.opening].concat())),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.ready = false;
+                Ok(None)
+            }
+            Err(error) => Err(LinkError::Lost(error)),
         }
     }
 

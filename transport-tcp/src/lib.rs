@@ -12,9 +12,8 @@
 //!
 //! # Security
 //!
-//! If you configure a [`Secret`], peers authenticate each other. The cluster ID only guards against
-//! misconfiguration. Use the `tls` feature to encrypt connections. Without it, an attacker on the
-//! network can read and modify commands.
+//! With a [`Secret`] or [`Tls`], peers authenticate each other and encrypt their connections. The
+//! cluster ID only guards against misconfiguration.
 //!
 //! # Why TCP is just a connector
 //!
@@ -23,10 +22,6 @@
 //! everyone else, at the cost of one virtual call per read and write. The trait is non-blocking
 //! because blocking streams would need their own threads, which would add thread switches to every
 //! message.
-//!
-//! # Features
-//!
-//! - `tls` encrypts connections with rustls.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -34,7 +29,6 @@ mod channel;
 mod connection;
 pub mod connections;
 mod connector;
-#[cfg(feature = "tls")]
 mod encrypted;
 mod error;
 #[cfg(feature = "fuzzing")]
@@ -43,7 +37,6 @@ mod greeting;
 mod links;
 mod listen;
 mod options;
-#[cfg(feature = "tls")]
 pub mod pem;
 mod queue;
 mod readiness;
@@ -52,7 +45,8 @@ mod resolver;
 mod secret;
 mod stream;
 mod tcp;
-#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub mod throwaway;
 mod tls;
 mod tokens;
 mod transport;
@@ -66,17 +60,10 @@ pub use mio::net;
 pub use options::{BindError, Statistics, StreamOptions, TcpOptions};
 pub use queue::{SEND_QUEUE_BYTES_MAX, SEND_QUEUE_PIECES_MAX};
 pub use readiness::Readiness;
-#[cfg(feature = "tls")]
 pub use rustls;
 pub use secret::{Secret, nonce};
 pub use tcp::{Tcp, TcpTransport};
-#[cfg(feature = "tls")]
 pub use tls::{Tls, TlsConfig};
-
-/// A placeholder for the TLS settings, which require the `tls` feature.
-#[cfg(not(feature = "tls"))]
-#[derive(Clone, Copy, Debug)]
-pub enum Tls {}
 pub use transport::StreamTransport;
 
 #[cfg(test)]

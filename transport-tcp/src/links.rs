@@ -15,8 +15,9 @@ use crate::error::LinkError;
 use crate::greeting::{Greeting, Pending};
 use crate::secret::{End, PROOF_REQUESTED, nonce};
 use crate::stream::Stream;
+use crate::tls::server_name;
 use crate::wire::{Hello, NO_PROOF, incarnation};
-use crate::{ByteStream, Connector, StreamTransport, Target, tokens};
+use crate::{ByteStream, Connector, StreamTransport, Target, Tls, tokens};
 use mio::Token;
 use quorate_transport::{Channel, Event};
 use std::io;
@@ -258,14 +259,15 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     fn answer_greeting(&mut self, mut pending: Pending, hello: &Hello) -> Result<(), LinkError> {
         if let Some((secret, opening)) = self.secret.as_ref().zip(pending.unproven) {
             let Some(sent) = pending.greeting.sent else { return Ok(()) };
-            let Some(key) = secret.proved_key(&hello.proof, End::Dialer, &opening, &sent) else {
-                let reason =
-                    "the two replicas have different secrets. Give all replicas the same one";
+            let transcript = pending.greeting.transcript()?.ok_or(LinkError::Closed)?;
+            let Some(key) = secret.proved_key(&hello.proof, End::Dialer, &transcript) else {
+                let reason = "the two replicas have different secrets, or a proxy tampers with \
+                              their connection. Give all replicas the same secret";
                 let _ = pending.greeting.send(&Hello { rejection: Some(0), ..sent }, reason);
                 let from = opening.from;
                 return Err(LinkError::NoProof { from });
             };
-            let proof = secret.proof(key, End::Listener, &opening, &sent);
+            let proof = secret.proof(key, End::Listener, &transcript);
             self.admit_or_reject(&mut pending.greeting, &opening, sent)?;
             pending.greeting.send(&Hello { proof, ..sent }, "")?;
             return self.accept_peer(pending, &opening);
@@ -296,6 +298,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
         reply.proof = PROOF_REQUESTED;
         pending.greeting.send(&reply, "")?;
+        pending.greeting.begin_proofs(End::Listener)?;
         pending.unproven = Some(*hello);
         self.acceptor.pending.push(pending);
         Ok(())
@@ -519,6 +522,18 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         channel: Channel,
         mut greeting: Greeting,
     ) -> Result<Dial, LinkError> {
+        if let Some((secret, sent)) = self.secret.as_ref().zip(greeting.sent)
+            && greeting.has_begun_proofs()
+            && sent.proof == NO_PROOF
+        {
+            let Some(transcript) = greeting.transcript()? else {
+                return Ok(Dial::Greeting(greeting));
+            };
+            let key = self.peers[index].channel(channel).failed_proofs;
+            let proof = secret.proof(key, End::Dialer, &transcript);
+            greeting.send(&Hello { proof, ..sent }, "")?;
+        }
+
         let received = greeting.receive();
         if received.is_err() && greeting.sent.is_some_and(|sent| sent.proof != NO_PROOF) {
             self.peers[index].channel(channel).failed_proofs += 1;
@@ -535,8 +550,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
         self.check_cluster(hello.cluster)?;
         self.peers[index].check_process(hello.process, true)?;
-        let key = self.peers[index].channel(channel).failed_proofs;
-        if !self.exchange_proofs(key, &mut greeting, &hello)? {
+        if !self.check_listener(&mut greeting, &hello)? {
             return Ok(Dial::Greeting(greeting));
         }
         let epoch = incarnation((self.local, greeting.nonce), (id, hello.nonce), channel);
@@ -547,27 +561,19 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         Ok(Dial::Idle)
     }
 
-    /// Adds TLS to a stream, if it is configured. The dialing end passes the host name of the peer.
+    /// Adds TLS with certificates, if it is configured. The dialing end passes the peer's host name.
     fn secure(&self, socket: Box<dyn ByteStream>, host: Option<String>) -> io::Result<Stream> {
-        match (&self.tls, host) {
-            (None, _) => Ok(Stream::Plain(socket)),
-            #[cfg(not(feature = "tls"))]
-            (Some(tls), _) => match *tls {},
-            #[cfg(feature = "tls")]
-            (Some(tls), Some(host)) => tls.connect(socket, &host),
-            #[cfg(feature = "tls")]
-            (Some(tls), None) => tls.accept(socket),
+        let mut stream = Stream::new(socket);
+        if let Some(config) = self.tls.as_ref().map(Tls::config) {
+            let name = host.as_deref().map(server_name).transpose()?;
+            stream.encrypt(config.session(name)?, Vec::new());
         }
+        Ok(stream)
     }
 
-    /// Sends our proof, or verifies the listener's proof that follows it. Returns `true` once the
-    /// handshake is complete.
-    fn exchange_proofs(
-        &self,
-        key: usize,
-        greeting: &mut Greeting,
-        hello: &Hello,
-    ) -> Result<bool, LinkError> {
+    /// Starts encryption if the listener asks for our proof, or verifies the listener's proof.
+    /// Returns `true` once the handshake is complete.
+    fn check_listener(&self, greeting: &mut Greeting, hello: &Hello) -> Result<bool, LinkError> {
         let id = hello.from;
         let Some((secret, sent)) = self.secret.as_ref().zip(greeting.sent) else {
             return match hello.proof {
@@ -579,14 +585,16 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             return Err(LinkError::NoPeerSecret { id });
         }
         if sent.proof == NO_PROOF {
-            greeting
-                .send(&Hello { proof: secret.proof(key, End::Dialer, &sent, hello), ..sent }, "")?;
+            greeting.begin_proofs(End::Dialer)?;
             return Ok(false);
         }
-        if secret.proved_key(&hello.proof, End::Listener, &sent, hello).is_none() {
-            return Err(LinkError::WrongSecret { id });
+        match greeting
+            .transcript()?
+            .and_then(|it| secret.proved_key(&hello.proof, End::Listener, &it))
+        {
+            Some(_) => Ok(true),
+            None => Err(LinkError::WrongSecret { id }),
         }
-        Ok(true)
     }
 }
 

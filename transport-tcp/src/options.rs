@@ -22,10 +22,10 @@ pub struct StreamOptions<L> {
     pub peers: Vec<(NodeId, String)>,
     /// Cluster ID, or 0 if it is not known yet ([`quorate_transport::Transport::set_cluster`]).
     pub cluster: u64,
-    /// The secret that this replica and its peers use to authenticate each other. With `None`, any
-    /// process that can reach the port can act as a peer.
+    /// The secret that this replica and its peers use to authenticate each other. It also encrypts
+    /// their connections. With `None`, any process that can reach the port can act as a peer.
     pub secret: Option<Secret>,
-    /// The TLS settings, or `None` for plaintext. Either all replicas use TLS or none does.
+    /// The certificates for TLS. Either all replicas have them or none does.
     pub tls: Option<Tls>,
 }
 

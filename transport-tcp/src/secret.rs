@@ -1,23 +1,25 @@
 //! Authenticates peers with a shared secret.
 //!
-//! Each end of a connection proves that it knows the secret by sending a MAC (HMAC-SHA-256,
-//! RFC 2104) over both greetings. The greetings contain a random nonce from each end's kernel, so a
-//! recorded proof cannot be replayed. The dialer sends its proof first. Otherwise anyone who can
-//! reach the port could obtain a MAC and use it to guess the secret offline. Traffic after the
-//! handshake is neither encrypted nor authenticated.
+//! The two ends exchange greetings, and then start TLS with a [throwaway key](crate::throwaway)
+//! unless they already use certificates. Each end proves that it knows the secret by sending a MAC
+//! (HMAC-SHA-256, RFC 2104) over the TLS session's channel binding and both greetings. A proof is
+//! therefore worthless on any other connection, and an observer never sees one. The dialer sends
+//! its proof first. Otherwise anyone who can reach the port could obtain a MAC and use it to guess
+//! the secret offline.
 //!
 //! A replica can have several secrets, and two replicas connect if they have one in common. The
 //! dialer tries its next secret after each failure, and the listener answers with whichever one the
 //! dialer used. This lets you rotate the secret one replica at a time: first add the new secret
 //! everywhere, then remove the old one.
 
-use crate::wire::{Hello, NO_PROOF, PROOF_BYTES};
+use crate::wire::{NO_PROOF, PROOF_BYTES};
 use hmac::{Hmac, KeyInit, Mac};
 use rustix::rand::{GetRandomFlags, getrandom};
 use sha2::Sha256;
 use std::{fmt, io};
 
-/// A shared secret that replicas use to authenticate each other, or their clients.
+/// A shared secret that replicas use to authenticate each other, or their clients. It also
+/// encrypts their connections, with TLS 1.3.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     /// All of these are accepted. When dialing, a replica tries them in order until the peer
@@ -114,17 +116,10 @@ impl Secret {
         Self { keys: vec![bytes.into()] }
     }
 
-    /// Computes one end's proof over both greetings. `key` is the index of the secret to use, and
-    /// wraps around.
-    pub(crate) fn proof(
-        &self,
-        key: usize,
-        end: End,
-        dialer: &Hello,
-        listener: &Hello,
-    ) -> [u8; PROOF_BYTES] {
+    /// Computes one end's proof. `key` is the index of the secret to use, and wraps around.
+    pub(crate) fn proof(&self, key: usize, end: End, transcript: &[u8]) -> [u8; PROOF_BYTES] {
         let key = &self.keys[key % self.keys.len()];
-        let code = code(key, end, dialer, listener).finalize().into_bytes();
+        let code = begin(key, end as u8).chain_update(transcript).finalize().into_bytes();
         let mut proof = NO_PROOF;
         proof.copy_from_slice(&code[..PROOF_BYTES]);
         proof
@@ -136,20 +131,12 @@ impl Secret {
         &self,
         proof: &[u8; PROOF_BYTES],
         end: End,
-        dialer: &Hello,
-        listener: &Hello,
+        transcript: &[u8],
     ) -> Option<usize> {
-        let verifies = |code: Hmac<Sha256>| code.verify_truncated_left(proof).is_ok();
-        self.keys.iter().map(|key| code(key, end, dialer, listener)).position(verifies)
+        self.keys.iter().position(|key| {
+            begin(key, end as u8).chain_update(transcript).verify_truncated_left(proof).is_ok()
+        })
     }
-}
-
-fn code(key: &[u8], end: End, dialer: &Hello, listener: &Hello) -> Hmac<Sha256> {
-    let mut code = begin(key, end as u8);
-    for hello in [dialer, listener] {
-        code.update(&Hello { proof: NO_PROOF, address_bytes: 0, ..*hello }.encode());
-    }
-    code
 }
 
 /// Starts a MAC whose first byte provides domain separation.

@@ -2,43 +2,47 @@
 
 use crate::ByteStream;
 use crate::connections::shut_down;
-#[cfg(feature = "tls")]
-use crate::encrypted::Encrypted;
+use crate::encrypted::Encryption;
 use mio::net::{TcpStream, UnixStream};
 use std::any::Any;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 
 /// A non-blocking stream.
 #[derive(Debug)]
-pub(crate) enum Stream {
-    Plain(Box<dyn ByteStream>),
-    #[cfg(feature = "tls")]
-    Encrypted(Box<Encrypted>),
+pub(crate) struct Stream {
+    socket: Box<dyn ByteStream>,
+    encryption: Option<Box<Encryption>>,
 }
 
 impl Stream {
+    pub(crate) fn new(socket: Box<dyn ByteStream>) -> Self {
+        Self { socket, encryption: None }
+    }
+
+    /// Sends `preamble` in clear text, and encrypts everything after it.
+    pub(crate) fn encrypt(&mut self, tls: rustls::Connection, preamble: Vec<u8>) {
+        self.encryption = Some(Box::new(Encryption::new(tls, preamble)));
+    }
+
     /// Returns the connector's underlying stream.
     pub(crate) fn inner(&self) -> &dyn ByteStream {
-        match self {
-            Self::Plain(socket) => &**socket,
-            #[cfg(feature = "tls")]
-            Self::Encrypted(stream) => &*stream.socket,
-        }
+        &*self.socket
     }
 
     pub(crate) const fn is_encrypted(&self) -> bool {
-        !matches!(self, Self::Plain(_))
+        self.encryption.is_some()
+    }
+
+    /// See [`Encryption::binding`].
+    pub(crate) fn binding(&mut self) -> io::Result<[u8; 32]> {
+        let encryption = self.encryption.as_mut().ok_or(io::ErrorKind::Unsupported)?;
+        encryption.binding(&mut *self.socket)
     }
 
     /// Whether the other end's certificate is valid for one of `hosts`, or `None` if it presented
     /// no certificate.
-    #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "no certificates"))]
     pub(crate) fn certificate_names_any(&self, hosts: &[String]) -> Option<bool> {
-        match self {
-            Self::Plain(_) => None,
-            #[cfg(feature = "tls")]
-            Self::Encrypted(stream) => stream.certificate_names_any(hosts),
-        }
+        self.encryption.as_ref()?.certificate_names_any(hosts)
     }
 }
 
@@ -57,45 +61,40 @@ impl Drop for Stream {
 
 impl Read for Stream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Self::Plain(socket) => socket.read(buffer),
-            #[cfg(feature = "tls")]
-            Self::Encrypted(stream) => stream.read(buffer),
+        match &mut self.encryption {
+            None => self.socket.read(buffer),
+            Some(encryption) => encryption.read(&mut *self.socket, &mut [IoSliceMut::new(buffer)]),
         }
     }
 
     fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        match self {
-            Self::Plain(socket) => socket.read_vectored(buffers),
-            #[cfg(feature = "tls")]
-            Self::Encrypted(stream) => stream.read_vectored(buffers),
+        match &mut self.encryption {
+            None => self.socket.read_vectored(buffers),
+            Some(encryption) => encryption.read(&mut *self.socket, buffers),
         }
     }
 }
 
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self {
-            Self::Plain(socket) => socket.write(bytes),
-            #[cfg(feature = "tls")]
-            Self::Encrypted(stream) => stream.write(bytes),
+        match &mut self.encryption {
+            None => self.socket.write(bytes),
+            Some(encryption) => encryption.write(&mut *self.socket, &[IoSlice::new(bytes)]),
         }
     }
 
     fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
-        match self {
-            Self::Plain(socket) => socket.send_vectored(buffers),
-            #[cfg(feature = "tls")]
-            Self::Encrypted(stream) => stream.write_vectored(buffers),
+        match &mut self.encryption {
+            None => self.socket.send_vectored(buffers),
+            Some(encryption) => encryption.write(&mut *self.socket, buffers),
         }
     }
 
     /// Sends any buffered data. Returns `WouldBlock` if the socket doesn't accept all of it.
     fn flush(&mut self) -> io::Result<()> {
-        match self {
-            Self::Plain(socket) => socket.flush(),
-            #[cfg(feature = "tls")]
-            Self::Encrypted(stream) => stream.flush(),
+        match &mut self.encryption {
+            None => self.socket.flush(),
+            Some(encryption) => encryption.flush(&mut *self.socket),
         }
     }
 }

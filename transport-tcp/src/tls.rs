@@ -1,10 +1,7 @@
 //! TLS between replicas, with rustls.
 
-use crate::ByteStream;
-use crate::encrypted::Encrypted;
-use crate::stream::Stream;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
+use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -18,6 +15,17 @@ pub struct TlsConfig {
     /// it must require a client certificate. Each certificate must be valid for its replica's
     /// address.
     pub server: Arc<ServerConfig>,
+}
+
+impl TlsConfig {
+    /// Starts the session of a dialer, which knows the peer's name, or else that of a listener.
+    pub(crate) fn session(&self, peer: Option<ServerName<'static>>) -> io::Result<Connection> {
+        let session = match peer {
+            Some(name) => ClientConnection::new(Arc::clone(&self.client), name).map(Into::into),
+            None => ServerConnection::new(Arc::clone(&self.server)).map(Into::into),
+        };
+        session.map_err(io::Error::other)
+    }
 }
 
 /// The TLS settings for a transport. Each new connection fetches the current configuration, so you
@@ -42,21 +50,6 @@ impl Tls {
     #[must_use]
     pub fn config(&self) -> TlsConfig {
         (self.0)()
-    }
-
-    /// Wraps an outgoing connection. The peer's certificate must be valid for `host`.
-    pub(crate) fn connect(&self, socket: Box<dyn ByteStream>, host: &str) -> io::Result<Stream> {
-        let name = server_name(host)?;
-        let connection = ClientConnection::new((self.0)().client, name);
-        let connection = connection.map_err(io::Error::other)?;
-        Ok(Stream::Encrypted(Box::new(Encrypted::new(socket, connection.into()))))
-    }
-
-    /// Wraps an incoming connection.
-    pub(crate) fn accept(&self, socket: Box<dyn ByteStream>) -> io::Result<Stream> {
-        let connection = ServerConnection::new((self.0)().server);
-        let connection = connection.map_err(io::Error::other)?;
-        Ok(Stream::Encrypted(Box::new(Encrypted::new(socket, connection.into()))))
     }
 }
 

@@ -222,7 +222,6 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             return Ok(());
         }
         self.connector.check_address(address)?;
-        #[cfg(feature = "tls")]
         if self.tls.is_some() {
             crate::tls::server_name(&crate::channel::host(address))?;
         }

@@ -310,7 +310,7 @@ mod tests {
 
         let mut encodings = vec![HELLO.encode().to_vec(), reply.encode().to_vec()];
         for end in [crate::secret::End::Dialer, crate::secret::End::Listener] {
-            encodings.push(secret.proof(0, end, &HELLO, &reply).to_vec());
+            encodings.push(secret.proof(0, end, b"a transcript").to_vec());
         }
         encodings.push(secret.sign(b"a challenge for a client").to_vec());
         encodings.extend(kinds.map(|kind| Header { kind, ..HEADER }.encode(epoch).to_vec()));

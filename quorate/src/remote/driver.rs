@@ -133,7 +133,10 @@ impl Driver {
         while !self.state.is_done() {
             let address = self.state.address().to_owned();
             let options = self.options.clone();
-            let attempt = timeout(CONNECT_TIMEOUT, Greeting::connect(&address, &options));
+            // Allow for the round trip that a secret's TLS handshake adds to the other three.
+            let limit =
+                if options.secret.is_some() { CONNECT_TIMEOUT * 4 / 3 } else { CONNECT_TIMEOUT };
+            let attempt = timeout(limit, Greeting::connect(&address, &options));
             let made = self.while_serving_callers(attempt).await;
             let made = made.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
 

@@ -2,38 +2,41 @@
 //!
 //! ```text
 //! client                          replica
-//! hello: optional shard      ->
-//!                            <-   challenge: nonce            (only with a secret)
-//! proof: nonce, MAC          ->
+//! hello: versions, shard     ->
+//!                            <-   challenge                   (this and the proofs need a secret)
+//!           TLS with a throwaway key, unless certificates are in use
+//! proof: MAC                 ->
 //!                            <-   proof: MAC
 //!                            <-   welcome
 //! ```
 //!
-//! Each MAC covers both nonces and the sender's role. The client sends its proof first, so an
-//! unauthenticated connection never receives a MAC that it could use to guess the secret offline.
-//!
-//! # Why the MAC covers the destination
-//!
-//! A client authenticates to whoever is listening at one of its addresses. An attacker could take
-//! over a stopped replica's port and relay the challenge from a running replica. To prevent that,
-//! each MAC also covers the [`Destination`] that the client connected to, and a replica accepts
-//! only its own.
+//! Each MAC covers the sender's role, the TLS session's channel binding, the hello and the
+//! challenge. Someone who takes over a stopped replica's port therefore cannot pass a client's proof
+//! on to a running replica. The client sends its proof first, so an unauthenticated connection never
+//! receives a MAC that it could use to guess the secret offline.
 
 use super::request::ClientOptions;
 use super::socket::Socket;
 use super::wire::{
-    ClientMessage, ReplicaMessage, VERSIONS, take_client_message, take_replica_message,
+    ClientMessage, Malformed, ReplicaMessage, VERSIONS, take_client_message, take_replica_message,
 };
 use bytes::{Bytes, BytesMut};
 use quorate_replica::{Failure, Reason};
-use quorate_transport_tcp::{Secret, nonce};
+use quorate_transport_tcp::Secret;
+use quorate_transport_tcp::rustls::pki_types::ServerName;
+use quorate_transport_tcp::rustls::{ClientConfig, ServerConfig};
+use quorate_transport_tcp::throwaway::{self, channel_binding};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use std::sync::Arc;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// Maximum size of a frame before the welcome.
 const GREETING_BYTES_MAX: usize = 1024;
+/// How much of a TLS connection we read at once. rustls would make a system call for every 4 KiB.
+const INPUT_BYTES: usize = 16 << 10;
 
 /// A connection with or without TLS.
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -44,8 +47,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Guard {
     pub(crate) secret: Option<Secret>,
-    /// See [`crate::Builder::client_alias`].
-    pub(crate) aliases: Vec<SocketAddr>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::Tls>,
 }
@@ -59,42 +60,20 @@ impl Guard {
     }
 }
 
-/// Identifies the replica's end of a connection in a way that both ends agree on.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Destination {
-    Socket(SocketAddr),
-    /// The RDMA stream port with this token, which the client learned over TCP.
-    #[cfg_attr(
-        not(any(test, feature = "rdma")),
-        expect(dead_code, reason = "there are no streams")
-    )]
-    Stream(u64),
-    /// With TLS, the client has verified the replica's certificate, so nobody else sees its proof.
-    Certified,
-}
-
 /// A connection that a replica has just accepted.
 pub(super) struct Accepted {
     pub(super) stream: Box<dyn Duplex>,
     pub(super) peer: SocketAddr,
-    pub(super) local: Destination,
 }
 
 /// Returns the bytes that one end's MAC covers.
-fn transcript(is_client: bool, [client, replica]: [u64; 2], destination: Destination) -> Vec<u8> {
-    let destination = match destination {
-        // An IPv6 listener sees IPv4 addresses in their mapped form, so we canonicalize them.
-        Destination::Socket(at) => format!("socket {} {}", at.ip().to_canonical(), at.port()),
-        Destination::Stream(token) => format!("stream {token}"),
-        Destination::Certified => "tls".into(),
-    };
-    let numbers = [u64::from(is_client), client, replica].map(u64::to_le_bytes);
-    [numbers.as_flattened(), destination.as_bytes()].concat()
+fn transcript(is_client: bool, binding: &[u8; 32], opening: &[u8]) -> Vec<u8> {
+    [&[u8::from(is_client)], &binding[..], opening].concat()
 }
 
 /// The error for a failed proof. Neither end can tell which of the two causes applies.
-const OTHER_SECRET: &str = "authentication failed: the replica has a different client secret, or the connection goes \
-     through NAT or a proxy (see `Builder::client_alias`)";
+const OTHER_SECRET: &str = "authentication failed: the replica has a different client secret, or a \
+                            proxy tampers with the connection";
 
 fn refused(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, text)
@@ -108,31 +87,66 @@ pub(super) struct Greeting {
     pub(super) shard: Option<u16>,
     /// The version that the replica has chosen. A client learns it from the welcome instead.
     pub(super) version: u8,
+    /// The channel binding of the TLS session, once there is one.
+    binding: Option<[u8; 32]>,
+    /// Everything that was sent and received so far.
+    exchanged: Vec<u8>,
 }
 
 impl Greeting {
-    /// Runs the replica's side of the handshake, except for sending the welcome.
-    pub(super) async fn accept(
-        stream: Box<dyn Duplex>,
-        local: Destination,
-        guard: &Guard,
+    fn new(stream: Box<dyn Duplex>, shard: Option<u16>) -> Self {
+        let (incoming, exchanged) = Default::default();
+        Self { stream, incoming, shard, version: 0, binding: None, exchanged }
+    }
+
+    /// Starts TLS as the server. Also returns whether the client has presented a certificate.
+    async fn accept_tls(self, config: Arc<ServerConfig>) -> io::Result<(Self, bool)> {
+        self.check_nothing_follows()?;
+        let stream = BufReader::with_capacity(INPUT_BYTES, self.stream);
+        let stream = TlsAcceptor::from(config).accept(stream).await?;
+        let session = stream.get_ref().1;
+        let binding = Some(channel_binding(session)?);
+        let has_certificate = session.peer_certificates().is_some();
+        Ok((Self { stream: Box::new(stream), binding, ..self }, has_certificate))
+    }
+
+    async fn connect_tls(
+        self,
+        config: Arc<ClientConfig>,
+        name: ServerName<'static>,
     ) -> io::Result<Self> {
+        self.check_nothing_follows()?;
+        let stream = BufReader::with_capacity(INPUT_BYTES, self.stream);
+        let stream = TlsConnector::from(config).connect(name, stream).await?;
+        let binding = Some(channel_binding(stream.get_ref().1)?);
+        Ok(Self { stream: Box::new(stream), binding, ..self })
+    }
+
+    /// Clear text that arrived before TLS started must not pass for a part of the session.
+    fn check_nothing_follows(&self) -> io::Result<()> {
+        if self.incoming.is_empty() { Ok(()) } else { Err(Malformed.into()) }
+    }
+
+    /// Returns the bytes that the client's and the replica's MAC cover.
+    fn transcripts(&self) -> io::Result<[Vec<u8>; 2]> {
+        let binding = self.binding.ok_or(io::ErrorKind::Unsupported)?;
+        Ok([true, false].map(|is_client| transcript(is_client, &binding, &self.exchanged)))
+    }
+
+    /// Runs the replica's side of the handshake, except for sending the welcome.
+    pub(super) async fn accept(stream: Box<dyn Duplex>, guard: &Guard) -> io::Result<Self> {
+        let mut greeting = Self::new(stream, None);
         #[cfg(feature = "tls")]
-        let stream: Box<dyn Duplex> = match &guard.tls {
-            Some(tls) => {
-                let acceptor = tokio_rustls::TlsAcceptor::from(tls.config().server);
-                let stream = acceptor.accept(stream).await?;
-                if guard.secret.is_none() && stream.get_ref().1.peer_certificates().is_none() {
-                    return Err(refused(
-                        "the client is not authenticated: configure it with a TLS certificate or \
-                         the client secret",
-                    ));
-                }
-                Box::new(stream)
+        if let Some(tls) = &guard.tls {
+            let has_certificate;
+            (greeting, has_certificate) = greeting.accept_tls(tls.config().server).await?;
+            if guard.secret.is_none() && !has_certificate {
+                return Err(refused(
+                    "the client is not authenticated: configure it with a TLS certificate or the \
+                     client secret",
+                ));
             }
-            None => stream,
-        };
-        let mut greeting = Self { stream, incoming: BytesMut::new(), shard: None, version: 0 };
+        }
         let take = |incoming: &mut _| take_client_message(incoming, GREETING_BYTES_MAX);
 
         let ClientMessage::Hello { versions, shard } = greeting.receive(take).await? else {
@@ -148,22 +162,19 @@ impl Greeting {
         };
         (greeting.shard, greeting.version) = (shard, version);
         let Some(secret) = &guard.secret else { return Ok(greeting) };
-        let own = nonce()?;
-        greeting.send(|out| ReplicaMessage::Challenge { nonce: own }.encode(out)).await?;
+        greeting.send(|out| ReplicaMessage::Challenge.encode(out)).await?;
+        if greeting.binding.is_none() {
+            (greeting, _) = greeting.accept_tls(Arc::clone(&throwaway::config()?.server)).await?;
+        }
 
-        if let ClientMessage::Proof { nonce, code } = greeting.receive(take).await? {
-            let local = if guard.has_tls() { Destination::Certified } else { local };
-            let aliases = guard.aliases.iter().copied().map(Destination::Socket);
-            let mut destinations = std::iter::once(local).chain(aliases);
+        let [theirs, ours] = greeting.transcripts()?;
+        if let ClientMessage::Proof { code } = greeting.receive(take).await?
             // If the replica accepts several secrets, answer with the one that this client used.
-            let answer = destinations.find_map(|destination| {
-                let proved = secret.signer(&transcript(true, [nonce, own], destination), &code)?;
-                Some(proved.sign(&transcript(false, [nonce, own], destination)))
-            });
-            if let Some(code) = answer.map(|code| Bytes::copy_from_slice(&code)) {
-                greeting.send(|out| ReplicaMessage::Proof { code }.encode(out)).await?;
-                return Ok(greeting);
-            }
+            && let Some(proved) = secret.signer(&theirs, &code)
+        {
+            let code = Bytes::copy_from_slice(&proved.sign(&ours));
+            greeting.send(|out| ReplicaMessage::Proof { code }.encode(out)).await?;
+            return Ok(greeting);
         }
         greeting.refuse(OTHER_SECRET).await?;
         Err(refused(OTHER_SECRET))
@@ -184,8 +195,7 @@ impl Greeting {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let peer = socket.peer_addr()?;
-        let destination = (address, Destination::Socket(peer));
-        let (stream, welcome) = Self::open(Box::new(Socket(socket)), destination, options).await?;
+        let (stream, welcome) = Self::open(Box::new(Socket(socket)), address, options).await?;
         Ok((stream, welcome, peer.ip()))
     }
 
@@ -194,33 +204,27 @@ impl Greeting {
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS needs a name"))]
     pub(super) async fn open(
         stream: Box<dyn Duplex>,
-        (address, destination): (&str, Destination),
+        address: &str,
         options: &ClientOptions,
     ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage)> {
+        let mut greeting = Self::new(stream, options.shard);
         #[cfg(feature = "tls")]
-        let stream: Box<dyn Duplex> = match &options.tls {
-            Some(config) => {
-                let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-                let name = host.trim_matches(['[', ']']).to_owned().try_into();
-                let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::clone(config));
-                Box::new(connector.connect(name.map_err(io::Error::other)?, stream).await?)
-            }
-            None => stream,
-        };
-        #[cfg(feature = "tls")]
-        let destination = if options.tls.is_some() { Destination::Certified } else { destination };
-        let mut greeting =
-            Self { stream, incoming: BytesMut::new(), shard: options.shard, version: 0 };
+        if let Some(config) = &options.tls {
+            let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+            let name = host.trim_matches(['[', ']']).to_owned().try_into();
+            let name = name.map_err(io::Error::other)?;
+            greeting = greeting.connect_tls(Arc::clone(config), name).await?;
+        }
 
         let hello = ClientMessage::Hello { versions: VERSIONS, shard: greeting.shard };
         greeting.send(|out| hello.encode(out)).await?;
         match (greeting.receive(take_replica_message).await?, &options.secret) {
-            (ReplicaMessage::Challenge { nonce }, Some(secret)) => {
-                greeting.prove(secret, nonce, destination).await?;
+            (ReplicaMessage::Challenge, Some(secret)) => {
+                greeting = greeting.prove(secret).await?;
                 let welcome = greeting.receive(take_replica_message).await?;
                 Ok((greeting.stream, welcome))
             }
-            (ReplicaMessage::Challenge { .. }, None) => {
+            (ReplicaMessage::Challenge, None) => {
                 Err(refused("the replica requires a secret: set `ClientOptions::secret`"))
             }
             (refusal @ ReplicaMessage::Outcome { .. }, _) => Ok((greeting.stream, refusal)),
@@ -233,20 +237,16 @@ impl Greeting {
     }
 
     /// Answers the replica's challenge and verifies the replica's proof.
-    async fn prove(
-        &mut self,
-        secret: &Secret,
-        challenge: u64,
-        destination: Destination,
-    ) -> io::Result<()> {
-        let own = nonce()?;
-        let covered = |is_client| transcript(is_client, [own, challenge], destination);
-        let code = Bytes::copy_from_slice(&secret.sign(&covered(true)));
-        self.send(|out| ClientMessage::Proof { nonce: own, code }.encode(out)).await?;
+    async fn prove(mut self, secret: &Secret) -> io::Result<Self> {
+        if self.binding.is_none() {
+            let config = Arc::clone(&throwaway::config()?.client);
+            self = self.connect_tls(config, throwaway::server_name()).await?;
+        }
+        let [ours, theirs] = self.transcripts()?;
+        let code = Bytes::copy_from_slice(&secret.sign(&ours));
+        self.send(|out| ClientMessage::Proof { code }.encode(out)).await?;
         match self.receive(take_replica_message).await? {
-            ReplicaMessage::Proof { code } if secret.signer(&covered(false), &code).is_some() => {
-                Ok(())
-            }
+            ReplicaMessage::Proof { code } if secret.signer(&theirs, &code).is_some() => Ok(self),
             _ => Err(refused(OTHER_SECRET)),
         }
     }
@@ -254,6 +254,7 @@ impl Greeting {
     async fn send(&mut self, encode: impl FnOnce(&mut BytesMut)) -> io::Result<()> {
         let mut out = BytesMut::new();
         encode(&mut out);
+        self.exchanged.extend_from_slice(&out);
         self.stream.write_all(&out).await?;
         self.stream.flush().await
     }
@@ -266,12 +267,14 @@ impl Greeting {
             if let Some(message) = take(&mut self.incoming).map_err(Into::into)? {
                 return Ok(message);
             }
+            let known = self.incoming.len();
             if self.stream.read_buf(&mut self.incoming).await? == 0 {
                 let text = "the connection closed during the handshake: if this keeps happening, \
                             check the port, that the replica is not of an older release, and that \
                             either both ends use TLS or neither does";
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
             }
+            self.exchanged.extend_from_slice(&self.incoming[known..]);
         }
     }
 }
@@ -280,10 +283,11 @@ impl Greeting {
 mod tests {
     use super::*;
     use quorate_transport::WireVersions;
+    use tokio::io::duplex;
 
     /// Sends a hello with `versions` and an extension. Returns the chosen version or the refusal.
     async fn greet_with(versions: WireVersions) -> Result<u8, String> {
-        let (mut client, replica) = tokio::io::duplex(4096);
+        let (mut client, replica) = duplex(4096);
         let mut hello = BytesMut::new();
         ClientMessage::Hello { versions, shard: Some(3) }.encode(&mut hello);
         hello.extend_from_slice(b"later");
@@ -291,9 +295,7 @@ mod tests {
         client.write_all(&hello).await.unwrap();
 
         let guard = Guard::default();
-        if let Ok(greeting) =
-            Greeting::accept(Box::new(replica), Destination::Certified, &guard).await
-        {
+        if let Ok(greeting) = Greeting::accept(Box::new(replica), &guard).await {
             assert_eq!(greeting.shard, Some(3));
             return Ok(greeting.version);
         }
@@ -319,12 +321,38 @@ mod tests {
 
     #[test]
     fn transcripts_have_the_recorded_format() {
-        let socket = Destination::Socket(SocketAddr::from(([10, 0, 0, 5], 17)));
-        let transcripts = [
-            transcript(true, [2, 3], socket),
-            transcript(false, [2, 3], Destination::Certified),
-            transcript(true, [2, 3], Destination::Stream(44)),
-        ];
-        quorate_support::assert_recorded("client-transcripts.hex", transcripts);
+        let transcripts =
+            [true, false].map(|is_client| transcript(is_client, &[7; 32], b"opening"));
+        quorate_support::assert_recorded("client-transcripts-2.hex", transcripts);
+    }
+
+    /// The relay has a TLS session with each end, and passes on everything else unchanged.
+    #[tokio::test]
+    async fn relay_cannot_terminate_tls() {
+        let secret = Secret::new("the secret of the clients");
+        let mut options = ClientOptions::new(["replica:1"]);
+        options.secret = Some(secret.clone());
+        let mut guard = Guard::default();
+        guard.secret.replace(secret);
+
+        let ((client, mut near), (mut far, replica)) = (duplex(4096), duplex(4096));
+        tokio::spawn(async move {
+            let mut frame = [0; 100];
+            let length = near.read(&mut frame).await?;
+            far.write_all(&frame[..length]).await?;
+            let length = far.read(&mut frame).await?;
+            near.write_all(&frame[..length]).await?;
+            let config = throwaway::config()?.clone();
+            let mut near = TlsAcceptor::from(config.server).accept(near).await?;
+            let connector = TlsConnector::from(config.client);
+            let mut far = connector.connect(throwaway::server_name(), far).await?;
+            tokio::io::copy_bidirectional(&mut near, &mut far).await
+        });
+        let (opened, accepted) =
+            tokio::join!(Greeting::open(Box::new(client), "replica:1", &options), async {
+                Greeting::accept(Box::new(replica), &guard).await.map(drop)
+            },);
+        assert_eq!(accepted.unwrap_err().to_string(), OTHER_SECRET);
+        assert_eq!(opened.err().unwrap().to_string(), OTHER_SECRET);
     }
 }

@@ -1,7 +1,7 @@
 //! The port on which a replica serves [`super::Client`]s.
 
 use super::call::Call;
-use super::handshake::{Accepted, Destination, Greeting, Guard};
+use super::handshake::{Accepted, Greeting, Guard};
 use super::socket::Socket;
 #[cfg(feature = "rdma")]
 use super::stream_tasks::StreamTasks;
@@ -365,16 +365,15 @@ async fn accept_socket(
     balancer: &Balancer,
 ) -> io::Result<(Accepted, LoginFlag, Spawner)> {
     let (socket, peer) = pending_logins.accept(listener).await;
-    let local = Destination::Socket(socket.get_ref().local_addr()?);
     let (mut socket, runtime) = balancer.assign(socket)?;
     let login = socket.login_flag();
-    Ok((Accepted { stream: Box::new(Socket(socket)), peer, local }, login, Spawner::on(runtime)))
+    Ok((Accepted { stream: Box::new(Socket(socket)), peer }, login, Spawner::on(runtime)))
 }
 
 /// Runs the handshake, then starts serving the connection if the port has capacity for it.
 async fn greet(accepted: Accepted, login: LoginFlag, port: Arc<Port>, spawner: Spawner) {
-    let Accepted { stream, peer, local } = accepted;
-    match Greeting::accept(stream, local, &port.guard).await {
+    let Accepted { stream, peer } = accepted;
+    match Greeting::accept(stream, &port.guard).await {
         Ok(greeting) => {
             let Ok(place) = Arc::clone(&port.places).try_acquire_owned() else { return };
             login.set(true);

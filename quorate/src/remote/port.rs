@@ -10,7 +10,8 @@ use std::net::SocketAddr;
 const THREADS_MAX: usize = 256;
 
 impl Builder {
-    /// Sets the secret that [`crate::Client`]s must authenticate with.
+    /// Sets the secret that [`crate::Client`]s must authenticate with. It also encrypts their
+    /// connections.
     ///
     /// The secret must contain at least 16 random bytes. It must differ from the replicas' secret,
     /// or any client could impersonate a replica.
@@ -23,15 +24,9 @@ impl Builder {
         self
     }
 
-    /// Adds an address through which clients reach this replica via NAT or a proxy, such as a
-    /// container's published port.
-    ///
-    /// Without TLS, a client's authentication is tied to the address that it connected to, so the
-    /// replica has to recognize that address as its own. If several replicas share an alias, as
-    /// they do behind a load balancer, authentication for that address is valid on all of them.
+    /// Has no effect. Clients can reach a replica through NAT or a TCP proxy under any address.
     #[must_use]
-    pub fn client_alias(mut self, address: SocketAddr) -> Self {
-        self.guard.aliases.push(address);
+    pub fn client_alias(self, _address: SocketAddr) -> Self {
         self
     }
 

@@ -66,7 +66,8 @@ pub struct ClientOptions {
     /// The traffic class for RDMA packets in both directions. By default, the host's setting
     /// applies.
     pub traffic_class: Option<u8>,
-    /// The client secret ([`crate::Builder::client_secret`]), if the replicas require one.
+    /// The client secret ([`crate::Builder::client_secret`]), if the replicas require one. It also
+    /// encrypts the connection.
     pub secret: Option<crate::Secret>,
     /// The TLS configuration, if the replicas use TLS. Their certificates must be valid for the
     /// hosts in `addresses`.

@@ -6,7 +6,7 @@
 //! connection. As a result, commands aren't delayed if a faulty device keeps the stream from
 //! opening, and the stream is as secure as the TCP connection.
 
-use super::handshake::{Accepted, Destination, Duplex, Greeting};
+use super::handshake::{Accepted, Duplex, Greeting};
 use super::request::{ClientNetwork, ClientOptions};
 use super::stream_tasks::StreamTasks;
 use super::wire::{ReplicaMessage, StreamOffer};
@@ -70,7 +70,7 @@ impl StreamPort {
         };
         let peer = stream.peer_addr().ok_or(io::ErrorKind::NotConnected)?;
         let stream = Box::new(TokioStream::new(stream, Some(self.tasks.poller()))?);
-        Ok(Accepted { stream, peer, local: Destination::Stream(self.token) })
+        Ok(Accepted { stream, peer })
     }
 }
 
@@ -149,8 +149,7 @@ impl Dialer {
         let token = offer.token.to_le_bytes();
         let stream = self.endpoint.connect(None, (ip, offer.port).into(), &token, limit);
         let stream = Box::new(TokioStream::new(stream.await?, Some(self.tasks.poller()))?);
-        let destination = (address, Destination::Stream(offer.token));
-        match timeout(limit, Greeting::open(stream, destination, options)).await?? {
+        match timeout(limit, Greeting::open(stream, address, options)).await?? {
             (stream, ReplicaMessage::Welcome { streams, .. }) if streams == Some(offer) => {
                 Ok(stream)
             }

@@ -5,14 +5,14 @@
 //! client:    1 hello   body = "quorate", versions, shard u32 (all ones: none)   (id 0)
 //!            2 group   body = one group, as in quorate_consensus::batch
 //!            3 query   body = consistency u8 (0 linearizable, 1 stale), timeout_ms u32, item
-//!            4 proof   body = nonce u64, code                                   (id 0)
+//!            4 proof   body = code                                              (id 0)
 //!            5 cancel  no body: nobody waits for the query with this ID any more
 //! replica:   1 welcome body = version u8, node u16, leader u16, command_bytes_max u32,
 //!                             cluster u64, configuration u64, count u16,
 //!                             count * (node u16, length u16, client address),
 //!                             [port for streams u16, token u64]                  (id 0)
 //!            2 outcome body = leader u16, stamp_ms u64, status u8, rest by status
-//!            3 challenge body = nonce u64;  4 proof body = code                 (id 0)
+//!            3 challenge no body;  4 proof body = code                          (id 0)
 //! status:    0 applied (items)  1 forgotten (count u32)  2 gap (expected u64)      3 no session
 //!            4 rejected (code u8, text)              5 unknown (code u8, text)
 //! versions:  oldest u8, number of later ones u8
@@ -45,7 +45,7 @@ const HEADER_BYTES: usize = 13;
 #[derive(Clone, PartialEq, Debug)]
 pub enum ClientMessage {
     Hello { versions: WireVersions, shard: Option<u16> },
-    Proof { nonce: u64, code: Bytes },
+    Proof { code: Bytes },
     Group { id: u64, group: Bytes },
     Query { id: u64, consistency: Consistency, timeout_ms: u32, item: Bytes },
     Cancel { id: u64 },
@@ -68,9 +68,7 @@ pub enum ReplicaMessage {
         stamp_ms: u64,
         outcome: Result<GroupOutcome, Failure>,
     },
-    Challenge {
-        nonce: u64,
-    },
+    Challenge,
     Proof {
         code: Bytes,
     },
@@ -158,10 +156,7 @@ impl ClientMessage {
                 out.put_slice(&versions.to_bytes());
                 out.put_u32_le(shard.map_or(u32::MAX, u32::from));
             }),
-            Self::Proof { nonce, code } => frame(out, 4, 0, |out| {
-                out.put_u64_le(*nonce);
-                out.put_slice(code);
-            }),
+            Self::Proof { code } => frame(out, 4, 0, |out| out.put_slice(code)),
             Self::Cancel { id } => frame(out, 5, *id, |_| {}),
             Self::Group { id, group } => frame(out, 2, *id, |out| out.put_slice(group)),
             Self::Query { id, consistency, timeout_ms, item } => frame(out, 3, *id, |out| {
@@ -182,7 +177,7 @@ impl ClientMessage {
             }
             2 => Some(Self::Group { id, group: body }),
             5 if body.is_empty() => Some(Self::Cancel { id }),
-            4 if body.len() >= 8 => Some(Self::Proof { nonce: body.get_u64_le(), code: body }),
+            4 => Some(Self::Proof { code: body }),
             3 if body.len() >= 5 => {
                 let consistency = match body.get_u8() {
                     0 => Consistency::Linearizable,
@@ -213,7 +208,7 @@ impl ReplicaMessage {
                     }
                 });
             }
-            Self::Challenge { nonce } => frame(out, 3, 0, |out| out.put_u64_le(*nonce)),
+            Self::Challenge => frame(out, 3, 0, |_| {}),
             Self::Proof { code } => frame(out, 4, 0, |out| out.put_slice(code)),
             Self::Outcome { id, leader, stamp_ms, outcome } => frame(out, 2, *id, |out| {
                 out.put_u16_le(node(*leader));
@@ -253,7 +248,7 @@ impl ReplicaMessage {
                     _ => return None,
                 },
             }),
-            3 if body.len() >= 8 => Some(Self::Challenge { nonce: body.get_u64_le() }),
+            3 => Some(Self::Challenge),
             4 => Some(Self::Proof { code: body }),
             2 if body.len() >= 11 => {
                 let leader = take_node(&mut body);
@@ -390,7 +385,7 @@ mod tests {
                 timeout_ms: 1,
                 item,
             },
-            ClientMessage::Proof { nonce: 7, code: Bytes::from_static(b"code") },
+            ClientMessage::Proof { code: Bytes::from_static(b"code") },
             ClientMessage::Cancel { id: 8 },
             ClientMessage::Hello { versions, shard: Some(2) },
         ]
@@ -421,7 +416,7 @@ mod tests {
         let outcome =
             |(id, outcome)| ReplicaMessage::Outcome { id, leader: None, stamp_ms: 8, outcome };
         let proof = ReplicaMessage::Proof { code: Bytes::from_static(b"code") };
-        let greeting = [ReplicaMessage::Challenge { nonce: 6 }, proof, welcome];
+        let greeting = [ReplicaMessage::Challenge, proof, welcome];
         let later = [ReplicaMessage::Outcome {
             id: 9,
             leader,

@@ -77,8 +77,8 @@ pub struct ReplicaConfig {
     pub transport: TransportKind,
     /// Listen address for peers, if it differs from the member's `peer` address.
     pub listen_peer: Option<String>,
-    /// File containing the shared secret that replicas use to authenticate each other. During a
-    /// rotation it holds two secrets, one per line.
+    /// File containing the shared secret that replicas use to authenticate each other and to encrypt
+    /// their connections. During a rotation it holds two secrets, one per line.
     pub secret_file: Option<PathBuf>,
     /// Allow listening on non-loopback addresses without a secret or TLS, or without any users
     /// configured.
@@ -234,6 +234,8 @@ const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 pub struct RdmaConfig {
     /// Never fall back to TCP: don't start without a device, and leave links down instead.
     pub required: bool,
+    /// Allow TLS between replicas, although RDMA carries the log in clear text.
+    pub trusted_fabric: bool,
     /// Device name.
     pub device: Option<String>,
     /// Port of the device, from 1.
@@ -576,6 +578,14 @@ impl Config {
             bail!(
                 "TLS between replicas is only partly configured: set all of \
                  replica.tls_certificate, replica.tls_key and replica.tls_ca, or none of them"
+            );
+        }
+        let is_rdma = self.replica.transport == TransportKind::Rdma;
+        if is_rdma && tls_certificate.is_some() && !self.rdma.trusted_fabric {
+            bail!(
+                "TLS between replicas is configured, but RDMA would carry the log in clear text: \
+                 set replica.transport = \"tcp\", or set rdma.trusted_fabric = true if nobody else \
+                 can read or write on the RDMA fabric"
             );
         }
         if !client.tls_only && client.tls_certificate.is_none() {

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 mod adversity;
 mod embedding;
+mod encryption;
 mod partition;
 mod peers;
 mod pipes;
 mod streams;
-#[cfg(feature = "tls")]
 mod tls;
 mod versions;
 

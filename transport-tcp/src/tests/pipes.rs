@@ -209,13 +209,11 @@ fn greeting_and_proofs_pass_through_a_stream_that_holds_seven_bytes() {
     exchange_messages(|options| options.secret = Some(Secret::new("secret")));
 }
 
-#[cfg(feature = "tls")]
 #[test]
 fn tls_passes_through_a_stream_that_holds_seven_bytes() {
     exchange_messages(|options| options.tls = Some(super::tls::tls(super::tls::REPLICA)));
 }
 
-#[cfg(feature = "tls")]
 #[test]
 fn tls_rejects_an_address_that_no_certificate_can_name() {
     let mut options = options(2, 7).next().unwrap();

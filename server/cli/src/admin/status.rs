@@ -250,6 +250,7 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
         out.push_str(durability(polls));
         out.push_str(&upgrade(polls).unwrap_or_else(|| protocol(polls)));
     }
+    out.push_str(&encryption(polls).unwrap_or_default());
     for problem in &problems {
         let _ = writeln!(out, "! {problem}");
     }
@@ -311,6 +312,25 @@ fn durability(polls: &[Poll]) -> &'static str {
         }
         _ => "Acknowledged writes are kept in memory, and are lost if a majority restarts.\n",
     }
+}
+
+/// Which of the links between replicas are encrypted, or `None` if no link is up.
+fn encryption(polls: &[Poll]) -> Option<String> {
+    let (mut all, mut clear) = (BTreeSet::new(), BTreeSet::new());
+    for status in polls.iter().filter_map(Poll::reachable) {
+        for peer in status.peers.iter().filter(|it| it.link.control_up && it.link.data_up) {
+            let pair = (status.node.min(peer.node), status.node.max(peer.node));
+            all.insert(pair);
+            clear.extend((!peer.link.encrypted).then_some(pair));
+        }
+    }
+    let pairs: Vec<_> = clear.iter().map(|(low, high)| format!("{low}-{high}")).collect();
+    Some(match clear.len() {
+        _ if all.is_empty() => return None,
+        0 => "The links between replicas are encrypted.\n".into(),
+        count if count == all.len() => "The links between replicas are not encrypted.\n".into(),
+        _ => format!("The links between replicas are encrypted, except {}.\n", pairs.join(", ")),
+    })
 }
 
 /// How many slots the replica is behind the leader. `None` for the leader.

@@ -60,7 +60,10 @@ pub fn network(config: &Config) -> Builder {
 fn replicate_over(builder: Builder, transport: TransportKind, _rdma: &RdmaConfig) -> Builder {
     match transport {
         #[cfg(feature = "rdma")]
-        TransportKind::Rdma => builder.rdma_with(_rdma.adapter_options()),
+        TransportKind::Rdma => {
+            let builder = if _rdma.trusted_fabric { builder.trusted_fabric() } else { builder };
+            builder.rdma_with(_rdma.adapter_options())
+        }
         #[cfg(feature = "shm")]
         TransportKind::Shm => builder.shared_memory(shared_memory_file()),
         _ => builder,

@@ -201,6 +201,20 @@ fn required_rdma_must_be_selected() {
     }
 }
 
+#[cfg(feature = "rdma")]
+#[test]
+fn tls_with_rdma_needs_a_trusted_fabric() {
+    let mut config = Config::parse(MINIMAL).unwrap();
+    let replica = &mut config.replica;
+    replica.transport = TransportKind::Rdma;
+    for file in [&mut replica.tls_certificate, &mut replica.tls_key, &mut replica.tls_ca] {
+        *file = Some("file.pem".into());
+    }
+    assert!(config.check().unwrap_err().to_string().contains("rdma.trusted_fabric = true"));
+    config.rdma.trusted_fabric = true;
+    config.check().unwrap();
+}
+
 #[test]
 fn documented_example_parses() {
     let page = include_str!("../../../../docs/reference/configuration.md");
