@@ -20,6 +20,7 @@ Node, Ballot, Slot = sort("Node", "nm"), sort("Ballot", "bach"), sort("Slot", "s
 Value, Group, Read = sort("Value", "v"), sort("Group", "qg"), sort("Read", "r")
 Replica, File, Cluster = sort("Replica", "ij"), sort("File", "f"), sort("Cluster", "uw")
 Backup, Act = sort("Backup", "o"), sort("Act", "de")
+Version = sort("Version", "xz")
 
 
 def names(function):
@@ -60,7 +61,7 @@ class Order:
         self.zero = z3.Const(f"zero_{sort}", sort)
 
 
-ORDERS = {sort: Order(sort) for sort in (Ballot, Slot, Replica, Cluster, Backup)}
+ORDERS = {sort: Order(sort) for sort in (Ballot, Slot, Replica, Cluster, Backup, Version)}
 follows = relation("follows", "ps")  # s = p + 1
 
 # Numbers are compared with the usual operators.

@@ -2,8 +2,8 @@
 """Proves the theorems by induction.
 
 It checks that the invariants hold initially, that every step preserves them, and that they imply
-the theorems. It also finds the runs in `clusters.py`, which show that its theorems are not
-vacuous.
+the theorems. It also finds the runs in `clusters.py` and `versions.py`, which show that their
+theorems are not vacuous.
 
 Exits with 0 if everything is proved (or, with --each-rule, if every rule is needed), and with 1
 otherwise.
@@ -24,6 +24,7 @@ import invariants
 import logic
 import model
 import solver
+import versions
 import z3
 
 # Guards that define a step, as opposed to protocol rules.
@@ -42,7 +43,15 @@ def protocol(removed):
 
 
 # What builds each model, and the sizes of its counterexamples.
-MODELS = {"protocol": (protocol, model.SIZES), "clusters": (clusters.build, clusters.SIZES)}
+MODELS = {
+    "protocol": (protocol, model.SIZES),
+    "clusters": (clusters.build, clusters.SIZES),
+    "versions": (versions.build, versions.SIZES),
+}
+RUNS = [
+    *(("clusters", *run, clusters.two_clusters_serve) for run in clusters.RUNS),
+    *(("versions", *run) for run in versions.RUNS),
+]
 
 
 class Proof:
@@ -147,10 +156,10 @@ def prove_arithmetic():
 
 
 def find_run(run):
-    what, removed, steps = run
-    build = functools.partial(clusters.build, removed)
+    name, what, removed, steps, goal = run
+    build, sizes = MODELS[name]
     is_found = counterexample.has_run(
-        build, steps.split(), clusters.two_clusters_serve, clusters.SIZES[-1])
+        functools.partial(build, removed), steps.split(), goal, sizes[-1])
     rules = f"without {', '.join(removed)}" if removed else "with all rules"
     print(f"{rules}, {what}: {'a run exists' if is_found else 'NO RUN'}", flush=True)
     return is_found
@@ -199,7 +208,7 @@ def main():
                     print(state)
         else:
             proved = [prove(pool, name) for name in MODELS]
-            is_right = all([*proved, prove_arithmetic(), *pool.map(find_run, clusters.RUNS)])
+            is_right = all([*proved, prove_arithmetic(), *pool.map(find_run, RUNS)])
     print(f"{time.monotonic() - started:.0f} s")
     return int(not is_right)
 

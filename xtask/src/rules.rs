@@ -24,7 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const SPEC: &str = "docs/internals/spec/";
 
 /// The proved models, and the page that lists the rules they leave out.
-const MODELS: [&str; 2] = ["tests/proof/model.py", "tests/proof/clusters.py"];
+const MODELS: [&str; 3] =
+    ["tests/proof/model.py", "tests/proof/clusters.py", "tests/proof/versions.py"];
 const PROOF_PAGE: &str = "docs/internals/proof.md";
 
 /// The rule groups that the replay against the proof does not reach. Only the simulator checks
