@@ -209,15 +209,35 @@ fn read_rdb(
         }
         print(&format!("warning: these records were skipped:\n{list}"));
     }
-    if imported.is_append_only_base {
-        print(
-            "warning: this is the base file of an append-only (AOF) directory, so it is missing \
-             all writes since the last rewrite. To get all data, create an RDB file with \
-             `redis-cli --rdb`\n",
-        );
+    if imported.is_append_only_base && !is_whole_append_only_directory(&args.file) {
+        let problem = "this is the base file of an append-only (AOF) directory, which lacks the \
+                       writes since the last rewrite";
+        if !args.skip_unsupported {
+            bail!(
+                "{problem}. Start Redis on that directory and create a complete file with \
+                 `redis-cli --rdb FILE`, or import only the base with --skip-unsupported"
+            );
+        }
+        print(&format!("warning: {problem}\n"));
     }
     warn_about_unusable_keys(&imported.store);
     Ok(imported.store)
+}
+
+/// Whether a manifest next to `base` lists it, and all other files in that manifest are empty.
+fn is_whole_append_only_directory(base: &Path) -> bool {
+    let Ok(base) = base.canonicalize() else { return false };
+    let covers_everything = |manifest: String| {
+        // A line looks like `file appendonly.aof.1.incr.aof seq 1 type i`.
+        let lines = manifest.lines().filter(|line| !line.starts_with('#'));
+        let files = lines.map(|line| base.with_file_name(line.split(' ').nth(1).unwrap_or(line)));
+        let (bases, others): (Vec<_>, Vec<_>) = files.partition(|file| *file == base);
+        !bases.is_empty() && others.iter().all(|it| it.metadata().is_ok_and(|it| it.len() == 0))
+    };
+    let siblings = base.parent().and_then(|it| it.read_dir().ok()).into_iter().flatten().flatten();
+    let manifests =
+        siblings.map(|it| it.path()).filter(|it| it.extension() == Some("manifest".as_ref()));
+    manifests.flat_map(std::fs::read_to_string).any(covers_everything)
 }
 
 /// Warns about keys that import as ordinary types, but whose commands Quorate does not have.
