@@ -14,6 +14,7 @@ use crate::commands::{Failure, Outcome, Run, Timeout};
 use crate::data::collection::Kind;
 use crate::data::database::Database;
 use crate::formats::command::{Command, Malformed, Setting, first_argument, split_database};
+use crate::formats::items::Items;
 use crate::formats::reply::Token;
 use crate::limits::budget::{Budget, READ_WORK, counted};
 use crate::store::Store;
@@ -56,7 +57,7 @@ impl Store {
                 return Duration::ZERO;
             }
         };
-        if is_unresolved(&command) {
+        if has_script(&command) {
             // The leader had no time or space left to run this script in this entry.
             Token::Postponed.encode(reply);
             return ENDS_ENTRY;
@@ -98,12 +99,19 @@ impl Store {
     /// `now_ms` only affects the remaining time that `TTL` reports. Whether a key has expired
     /// depends on the replicated time.
     pub fn query(&self, now_ms: u64, query: &[u8], reply: &mut BytesMut) -> Duration {
-        let (database, query) = split_database(query);
+        let settled = self.settle(query);
+        let (database, query) = split_database(settled.as_deref().unwrap_or(query));
         let start = reply.len();
         let mut budget = self.budget();
         let place = (database, now_ms.max(self.time_ms));
         let command = Command::decode(query).map_err(Failure::from);
-        if let Err(failure) = command.and_then(|it| self.read(place, &it, &mut budget, reply)) {
+        let read = command.and_then(|command| match command {
+            Command::Versions { keys } => {
+                self.versions(database, keys, self.marker(), &mut budget, reply)
+            }
+            _ => self.read(place, &command, &mut budget, reply),
+        });
+        if let Err(failure) = read {
             failure.replace_reply(start, reply);
         }
         counted(budget.spent())
@@ -236,8 +244,29 @@ impl Store {
             Command::Transaction { writes: false, watches, commands } => {
                 self.read_transaction((database, now_ms), watches, commands, budget, reply)
             }
+            // `WATCH` is always a query, and only a query returns markers.
+            Command::Versions { keys } => self.versions(database, keys, 0, budget, reply),
             _ => keys.read_other(command, budget, reply),
         }
+    }
+
+    /// Appends the versions of these keys, with `missing` for those that don't exist.
+    fn versions(
+        &self,
+        database: u8,
+        keys: Items<'_>,
+        missing: u64,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) -> Outcome {
+        budget.spend(keys.len() as u64 * READ_WORK)?;
+        Token::Array(keys.len() as u64).encode(reply);
+        let database = self.databases.get(usize::from(database));
+        for key in keys.iter() {
+            let version = database.and_then(|it| it.version(key));
+            Token::Int(version.unwrap_or(missing) as i64).encode(reply);
+        }
+        Ok(())
     }
 }
 
@@ -250,11 +279,6 @@ impl Database {
     ) -> Outcome {
         budget.spend(command.argument_count() as u64 * READ_WORK)?;
         match *command {
-            Command::Versions { keys } => {
-                Token::Array(keys.len() as u64).encode(reply);
-                let keys = self.table.prefetched(keys.iter());
-                keys.for_each(|key| Token::Int(self.version(key) as i64).encode(reply));
-            }
             Command::LastIds { keys } => {
                 Token::Array(keys.len() as u64).encode(reply);
                 for key in keys.iter() {
@@ -274,7 +298,7 @@ impl Database {
 
 /// Whether a command is a script, or a transaction with one.
 #[inline]
-pub(crate) fn is_unresolved(command: &Command<'_>) -> bool {
+pub(crate) fn has_script(command: &Command<'_>) -> bool {
     match command {
         Command::Eval(_) => true,
         Command::Transaction { commands, .. } => commands.iter().any(is_script),

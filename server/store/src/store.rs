@@ -9,6 +9,7 @@
 //! exception, and replaces a whole database at once (see `atomic/journal.rs`).
 
 use crate::atomic::journal::Journal;
+use crate::atomic::watches::Removals;
 use crate::commands::Outcome;
 use crate::data::collection::{Collection, Kind};
 use crate::data::database::Database;
@@ -40,8 +41,18 @@ const FREED_VALUE_BYTES: usize = 16 << 20;
 /// A store with at least this many keys no longer changes its hash function.
 const LARGE_TABLE: usize = 10_000;
 
-/// Upper bound of the modification count. Versions are sent to clients as `i64`.
-pub(crate) const MODIFICATIONS_MAX: u64 = 1 << 62;
+/// Upper bound of the modification count. Versions, and the markers of missing keys above them, are
+/// sent to the front end as `i64`.
+pub(crate) const MODIFICATIONS_MAX: u64 = 1 << 61;
+
+/// What is left of a key that was taken out of its table.
+pub(crate) struct Removed {
+    /// Only present if the caller asked for it, or if it is large.
+    value: Option<Value>,
+    deadline_ms: u64,
+    hash: u64,
+    version: u64,
+}
 
 /// The replicated settings.
 #[derive(Clone, Copy, Debug)]
@@ -79,6 +90,8 @@ pub struct Store {
     pub(crate) disks: Disks,
     /// The number of expired keys that this process has removed. This is not replicated state.
     pub(crate) expired: u64,
+    /// The keys that are gone, for `WATCH`. This is not replicated state either.
+    pub(crate) removals: Removals,
     pub(crate) events: Events,
     pub(crate) journal: Journal,
     /// The command that [`Store::apply_shared`] is currently running.
@@ -127,6 +140,7 @@ impl Store {
             subscriptions: Subscriptions::default(),
             disks: Disks::default(),
             expired: 0,
+            removals: Removals::default(),
             events: Events::default(),
             journal: Journal::default(),
             shared_command: None,
@@ -180,7 +194,9 @@ impl Store {
             let keys: Vec<(Box<[u8]>, u64)> =
                 expiring.map(|entry| (entry.key.into(), entry.version)).collect();
             for (key, version) in keys {
-                if let (Some(value), Some(deadline_ms)) = store.remove_entry(&key, true) {
+                if let Some(Removed { value: Some(value), deadline_ms, .. }) =
+                    store.remove_entry(&key, true)
+                {
                     // A deadline of 0 would mean that the key never expires.
                     let deadline_ms = deadline_ms.saturating_sub(by_ms).max(1);
                     store.insert(&key, NewValue::Moved(value), deadline_ms, version);
@@ -279,6 +295,7 @@ impl Store {
         if self.len() >= LARGE_TABLE {
             return;
         }
+        self.removals.assume_all(self.modifications);
         self.in_each_database(|store| {
             let old = store.table.clone();
             store.replace_table(Table::new(hash_key));
@@ -339,6 +356,7 @@ impl Store {
     /// Removes every key of the selected database.
     pub(crate) fn clear(&mut self) {
         if self.table.len() > 0 {
+            self.record_flushed_keys();
             self.replace_table(Table::new(self.table.hash_key()));
         }
     }
@@ -465,7 +483,7 @@ impl Store {
 
     /// Sets the deadline of an existing key (0 for none). A deadline in the past removes the key.
     pub(crate) fn set_deadline(&mut self, key: &[u8], deadline_ms: u64) {
-        if let Some((value, _)) = self.take(key) {
+        if let Some((value, _)) = self.take_entry(key, self.is_past(deadline_ms)) {
             self.put_until(key, NewValue::Moved(value), deadline_ms);
         }
     }
@@ -483,7 +501,7 @@ impl Store {
     /// must already have rejected keys of other types, because this would overwrite them.
     pub(crate) fn grow<R>(&mut self, key: &[u8], change: impl FnOnce(&mut BytesMut) -> R) -> R {
         self.count_copy(key);
-        let (value, deadline_ms) = match self.take(key) {
+        let (value, deadline_ms) = match self.take_entry(key, false) {
             Some((Value::String(value), deadline_ms)) => (value, deadline_ms),
             _ => Default::default(),
         };
@@ -496,9 +514,12 @@ impl Store {
 
     /// Removes a key. Returns whether it existed.
     pub(crate) fn remove(&mut self, key: &[u8]) -> bool {
-        let (value, deadline_ms) = self.remove_entry(key, false);
+        let Some(Removed { value, deadline_ms, hash, version }) = self.remove_entry(key, false)
+        else {
+            return false;
+        };
         self.discard(value);
-        let Some(deadline_ms) = deadline_ms else { return false };
+        self.removals.record(self.selected, hash, version);
 
         self.modifications += 1;
         let has_expired = self.is_past(deadline_ms);
@@ -512,29 +533,36 @@ impl Store {
     /// Removes a key, and returns its value and deadline; `None` if it is absent or has expired.
     /// Unlike `remove`, this counts no modification: that is left to the caller.
     pub(crate) fn take(&mut self, key: &[u8]) -> Option<(Value, u64)> {
-        let (value, deadline_ms) = self.remove_entry(key, true);
+        self.take_entry(key, true)
+    }
+
+    /// Like `take`. Unless `is_final` is set, the caller must put a returned value back.
+    fn take_entry(&mut self, key: &[u8], is_final: bool) -> Option<(Value, u64)> {
+        let Removed { value, deadline_ms, hash, version } = self.remove_entry(key, true)?;
+        if is_final || self.is_past(deadline_ms) {
+            self.removals.record(self.selected, hash, version);
+        }
         // If the key had expired but was still in the table, send its expiry event now, because the
         // background removal will no longer find it.
-        self.notify_replaced(key, deadline_ms.unwrap_or(0));
-        if self.is_past(deadline_ms?) {
+        self.notify_replaced(key, deadline_ms);
+        if self.is_past(deadline_ms) {
             self.discard(value);
             return None;
         }
-        value.zip(deadline_ms)
+        Some((value?, deadline_ms))
     }
 
-    /// Removes a key and returns its value and deadline. The value is only returned if `keep` is
-    /// set or if it is large.
-    pub(crate) fn remove_entry(&mut self, key: &[u8], keep: bool) -> (Option<Value>, Option<u64>) {
+    /// Removes a key, even if it has expired. `keep` asks for its value.
+    pub(crate) fn remove_entry(&mut self, key: &[u8], keep: bool) -> Option<Removed> {
         self.record_entry(key);
         let Database { table, deadlines, memory_bytes, .. } = self.selected_mut();
-        let mut deadline_ms = None;
+        let mut found = None;
         let value = table.remove(key, keep, |hash, entry| {
-            deadline_ms = Some(entry.deadline_ms);
+            found = Some((entry.deadline_ms, hash, entry.version));
             deadlines.change(hash, entry.deadline_ms, 0);
             *memory_bytes -= entry_bytes(key, entry.value, entry.collection);
         });
-        (value, deadline_ms)
+        found.map(|(deadline_ms, hash, version)| Removed { value, deadline_ms, hash, version })
     }
 
     #[inline]

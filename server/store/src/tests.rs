@@ -6,6 +6,7 @@ mod formats;
 mod limits;
 mod packed;
 mod scripts;
+mod watches;
 
 use super::*;
 use crate::atomic::transaction::TRANSACTION_REJECTED;

@@ -84,6 +84,7 @@ impl Journal {
 impl Store {
     pub(crate) fn savepoint(&mut self) -> Savepoint {
         self.journal.levels.push(BTreeMap::new());
+        self.removals.savepoint();
         Savepoint {
             modifications: self.modifications,
             sequence: self.sequence,
@@ -114,6 +115,7 @@ impl Store {
     /// may still be rolled back. If both have a record for the same key, we keep the outer one
     /// because it is older.
     pub(crate) fn release(&mut self, _: Savepoint) {
+        self.removals.release();
         for (database, Records { entries, flushed }) in self.journal.pop() {
             for (key, old) in entries {
                 match self.journal.records(database) {
@@ -154,6 +156,7 @@ impl Store {
         self.free_discarded();
 
         self.journal = outer;
+        self.removals.roll_back();
         self.modifications = savepoint.modifications;
         self.sequence = savepoint.sequence;
         self.set_time(savepoint.time_ms);

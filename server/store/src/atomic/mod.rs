@@ -3,3 +3,4 @@
 pub(crate) mod journal;
 pub(crate) mod scripts;
 pub(crate) mod transaction;
+pub(crate) mod watches;

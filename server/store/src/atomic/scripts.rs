@@ -35,8 +35,10 @@
 //! diverged. If it is the leader, clients of the other replicas never see its wrong reply.
 
 use super::transaction::discarded;
+use super::watches::has_marker;
 use crate::Resource;
 use crate::commands::{Failure, Outcome};
+use crate::execution::has_script;
 use crate::formats::command::{Command, Malformed, code, split_database};
 use crate::formats::frame::SLACK_BYTES;
 use crate::formats::items::{Items, PackedItems};
@@ -293,11 +295,12 @@ pub(crate) fn is_script(command: &[u8]) -> bool {
     command.first() == Some(&code::EVAL)
 }
 
-/// Whether an encoded command is a script, or a transaction with one.
+/// Whether the leader must resolve an encoded command, because it is a script, or a transaction
+/// that has a script or watches a missing key.
 pub fn is_unresolved(command: &[u8]) -> bool {
     let (_, command) = split_database(command);
     matches!(command.first(), Some(&(code::EVAL | code::TRANSACTION)))
-        && Command::decode(command).is_ok_and(|it| crate::execution::is_unresolved(&it))
+        && Command::decode(command).is_ok_and(|it| has_script(&it) || has_marker(&it))
 }
 
 /// A script that the leader has run.
@@ -313,8 +316,9 @@ struct Resolved {
 
 impl Store {
     /// Runs the scripts in the next batch, and returns replacements for a prefix of its commands.
-    /// Each command that satisfies [`is_unresolved`] is replaced by a [`Command::Effects`]. In
-    /// total, the replacements are at most `space` bytes longer than the originals.
+    /// Each script, or transaction with one, is replaced by a [`Command::Effects`], and the watches
+    /// of other transactions are settled. In total, the replacements are at most `space` bytes
+    /// longer than the originals.
     ///
     /// This leaves the store unchanged and records no events.
     pub fn resolve(
@@ -324,8 +328,8 @@ impl Store {
         space: usize,
         interpreter: &mut dyn Interpreter,
     ) -> Vec<Option<Bytes>> {
-        // We only run plain commands here so that later scripts see their writes, so skip any that
-        // come after the last script.
+        // We only run plain commands here so that unresolved ones see their writes, so skip any
+        // that come after the last of those.
         let end =
             commands.iter().rposition(|command| is_unresolved(command)).map_or(0, |at| at + 1);
         let events = std::mem::take(&mut self.events);
@@ -339,18 +343,19 @@ impl Store {
             if work >= Duration::from_nanos(TURN_WORK) {
                 break;
             }
-            let (database, rest) = split_database(command);
-            let Some(script) = is_unresolved(command).then(|| Command::decode(rest).ok()).flatten()
-            else {
+            let settled = self.settle(command).map(BytesMut::freeze);
+            let encoded = settled.as_deref().unwrap_or(command);
+            let (database, rest) = split_database(encoded);
+            let Some(script) = Command::decode(rest).ok().filter(has_script) else {
                 let reply = &mut BytesMut::new();
                 self.journal.copied_bytes = 0;
-                work += self.apply(now_ms, command, reply);
+                work += self.apply(now_ms, encoded, reply);
                 // Under a savepoint, modifying a string in place copies it. Only the leader pays
                 // for that, so it is not part of any replicated work count, but it must still count
                 // towards ending this batch. As in a transaction's budget, one byte counts as one
                 // nanosecond.
                 work += Duration::from_nanos(self.journal.copied_bytes as u64);
-                replacements.push(None);
+                replacements.push(settled);
                 continue;
             };
 

@@ -6,10 +6,11 @@
 //! transaction that writes therefore runs under a savepoint, and is rolled back if any of its
 //! commands exceeds a hard limit. All of its commands share one budget.
 
+use super::watches::decode_watch;
 use crate::Resource;
 use crate::commands::{Failure, Outcome};
 use crate::formats::command::Command;
-use crate::formats::frame::{SLACK_BYTES, take_byte, take_varint};
+use crate::formats::frame::SLACK_BYTES;
 use crate::formats::items::Items;
 use crate::formats::reply::Token;
 use crate::limits::budget::{Budget, READ_WORK, REPLY_TOO_LONG, TOO_MUCH_WORK};
@@ -147,10 +148,11 @@ impl Store {
 
     /// Whether every watched key still has the version that the client saw.
     fn watches_hold(&self, watches: Items<'_>) -> bool {
-        watches.iter().all(|mut watch| {
-            let version = take_varint(&mut watch);
-            let database = take_byte(&mut watch).and_then(|it| self.databases.get(usize::from(it)));
-            version == Some(database.map_or(0, |database| database.version(watch)))
+        watches.iter().map(decode_watch).all(|watch| {
+            watch.is_some_and(|(version, database, key)| {
+                let database = self.databases.get(usize::from(database));
+                version == database.and_then(|it| it.version(key)).unwrap_or(0)
+            })
         })
     }
 }

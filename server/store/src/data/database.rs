@@ -86,9 +86,9 @@ impl Database {
         self.entry(key).is_some()
     }
 
-    /// The version of a key; 0 when it is absent.
-    pub(crate) fn version(&self, key: &[u8]) -> u64 {
-        self.entry(key).map_or(0, |entry| entry.version)
+    /// The version of a key, which is never 0.
+    pub(crate) fn version(&self, key: &[u8]) -> Option<u64> {
+        self.entry(key).map(|entry| entry.version)
     }
 
     /// The entry of a key; `None` if the key is absent. Fails if it has another kind.

@@ -92,8 +92,8 @@ pub enum Command<'a> {
     ///
     /// [`NilArray`]: crate::Token::NilArray
     Transaction { writes: bool, watches: Items<'a>, commands: Items<'a> },
-    /// The read behind `WATCH`. It returns the keys' versions as an array of integers, with 0 for a
-    /// missing key.
+    /// The read behind `WATCH`. It returns the keys' versions as an array of integers, with a
+    /// marker for a missing key (see `atomic/watches.rs`).
     Versions { keys: Items<'a> },
     /// The read that resolves `$` in a blocking `XREAD`. It returns each stream's highest ID as an
     /// array of strings.

@@ -188,6 +188,7 @@ impl Store {
         let mut store = Store::with_hash_key(limits, [number()?, number()?]);
         store.set_time(time_ms);
         store.modifications = modifications;
+        store.removals.assume_all(modifications);
         store.sequence = number()?.min(MODIFICATIONS_MAX);
 
         store.settings = Settings {

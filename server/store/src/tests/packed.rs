@@ -82,7 +82,7 @@ fn packed_collections_reply_as_trees_do() {
             assert_eq!(run(&mut packed, &command), run(&mut trees, &command), "{command}");
 
             for entry in trees.table.clone().entries() {
-                assert_eq!(packed.version(entry.key), entry.version, "{command}");
+                assert_eq!(packed.version(entry.key), Some(entry.version), "{command}");
                 let tree = Value::Collection(Arc::new(entry.unpacked().unwrap().into_owned()));
                 trees.insert(entry.key, NewValue::Moved(tree), 0, entry.version);
             }
