@@ -8,7 +8,7 @@
 use crate::interpreter::Limits;
 use bytes::BytesMut;
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
-use quorate_store::{OwnedArgs, Token, format_double};
+use quorate_store::{OwnedArgs, Token, format_shortest};
 
 /// Maximum nesting of tables in a reply or an encoded value.
 pub(crate) const DEPTH_MAX: usize = 100;
@@ -21,6 +21,20 @@ pub(crate) fn number(value: &Value) -> Option<f64> {
         Value::Number(number) => Some(number),
         _ => None,
     }
+}
+
+/// Prints a number that is passed to `redis.call`.
+fn format_argument(number: f64) -> String {
+    match number.is_nan() && number.is_sign_negative() {
+        true => "-nan".into(),
+        // The addition turns -0 into 0.
+        false => format_shortest(number + 0.0),
+    }
+}
+
+/// Converts a number as x86 does, where NaN and numbers out of range become the lowest integer.
+fn truncate(number: f64) -> i64 {
+    if number < -(i64::MIN as f64) { number as i64 } else { i64::MIN }
 }
 
 /// Overwrites `args` with the arguments of `redis.call`. If they are invalid, appends an error to
@@ -42,7 +56,7 @@ pub(crate) fn take_arguments(
                 limits.check_length(args.total_bytes() + text.len())?;
                 args.push(&text);
             }
-            (_, Some(number)) => args.push(format_double(number, 17).as_bytes()),
+            (_, Some(number)) => args.push(format_argument(number).as_bytes()),
             _ => error = Some("ERR Lua redis lib command arguments must be strings or integers"),
         }
     }
@@ -121,7 +135,7 @@ impl Encoder<'_> {
 
     fn value(&mut self, value: &Value, depth: usize) -> Result<()> {
         match (value, number(value)) {
-            (_, Some(number)) => self.put(Token::Int(number as i64)),
+            (_, Some(number)) => self.put(Token::Int(truncate(number))),
             (Value::Boolean(true), _) => self.put(Token::Int(1)),
             (Value::String(text), _) => self.put(Token::Bulk(&text.as_bytes())),
             // Tables can contain each other.
@@ -139,7 +153,7 @@ impl Encoder<'_> {
             return self.put(Token::Simple(&text.as_bytes()));
         }
         if let Some(number) = number(&table.raw_get("double")?) {
-            return self.put(Token::Double(format_double(number, 17).as_bytes()));
+            return self.put(Token::Double(format_shortest(number).as_bytes()));
         }
         for (name, has_values) in [("map", true), ("set", false)] {
             if let Value::Table(entries) = table.raw_get(name)? {

@@ -32,7 +32,7 @@ async fn values_are_converted_as_in_redis() {
         ("return redis.sha1hex('')", "$40\r\nda39a3ee5e6b4b0d3255bfef95601890afd80709\r\n"),
         ("return {KEYS[1], ARGV[1], #KEYS, #ARGV}", "*4\r\n$1\r\nk\r\n$1\r\nx\r\n:1\r\n:2\r\n"),
         ("return redis.call('set', KEYS[1], 0.1)", "+OK\r\n"),
-        ("return redis.call('get', KEYS[1])", "$19\r\n0.10000000000000001\r\n"),
+        ("return redis.call('get', KEYS[1])", "$3\r\n0.1\r\n"),
         ("return redis.call('get', 'absent') == false", ":1\r\n"),
         ("return redis.call('pttl', KEYS[1])", ":-1\r\n"),
         ("return redis.call('mget', KEYS[1], 'absent')[2]", "$-1\r\n"),
@@ -317,6 +317,37 @@ async fn libraries_behave_as_in_redis() {
         let reply = format!("${}\r\n{expected}\r\n", expected.len());
         eval(&mut c, &format!("return tostring(({expression}))"), "0", &reply).await;
     }
+}
+
+async fn check_texts(cases: &[(&str, &str)]) {
+    let mut c = Client::connect(&Single::new(1));
+    for (script, expected) in cases {
+        eval(&mut c, script, "0", &format!("${}\r\n{expected}\r\n", expected.len())).await;
+    }
+}
+
+/// The expected texts are the replies of Valkey 9.1.
+#[tokio::test]
+async fn numbers_become_text_as_in_valkey() {
+    let stored = |number| format!("redis.call('set', 'k', {number}) return redis.call('get', 'k')");
+    check_texts(&[
+        ("return 'price:' .. 19.99 * 100", "price:1999"),
+        ("return tostring(1 / 3)", "0.33333333333333"),
+        ("return ('%s %q'):format(0.1 + 0.2, 2 ^ 53)", "0.3 \"9.007199254741e+15\""),
+        (
+            "return table.concat({1e14 - 1, 1e14, 1e-5, -1 / 0}, ' ')",
+            "99999999999999 1e+14 1e-05 -inf",
+        ),
+        ("return string.rep(0.7 * 3, 2) .. ('x'):gsub('x', 0.1 * 3)", "2.12.10.3"),
+        ("return tostring(redis.sha1hex(0.1 * 3) == redis.sha1hex('0.3'))", "true"),
+        (&stored("19.99 * 100"), "1998.9999999999998"),
+        (&stored("1e18"), "1000000000000000000"),
+        (&stored("1e19"), "1e+19"),
+        (&stored("1.5e-6"), "1.5e-6"),
+        (&stored("0 * -1"), "0"),
+    ])
+    .await;
+    eval(&mut Client::connect(&Single::new(1)), "return 1e19", "0", ":-9223372036854775808").await;
 }
 
 #[tokio::test]
