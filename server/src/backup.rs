@@ -29,7 +29,7 @@ use quorate::backup::{self, Source};
 use quorate::status::RoleName;
 use quorate::{Bytes, BytesMut, Handle};
 use quorate_cli::admin;
-use quorate_cli::arguments::BackupArgs;
+use quorate_cli::arguments::{BackupArgs, RdbReader};
 use quorate_cli::output::escape;
 use quorate_cli::output::quantity;
 use quorate_cli::point_in_time::{format_time, now_ms};
@@ -111,7 +111,7 @@ pub fn run(args: &BackupArgs) -> Result<ExitCode> {
     let destination = Destination::of(&args.file)
         .with_context(|| format!("cannot write {}", args.file.display()))?;
     let mut messages = destination.messages();
-    let fetched = destination.write(|file| fetch_from_any(&addresses, args.rdb, file));
+    let fetched = destination.write(|file| fetch_from_any(&addresses, args, file));
 
     let (address, summary) =
         fetched.with_context(|| format!("no backup was written to {}", args.file.display()))?;
@@ -361,11 +361,11 @@ fn check_links(path: &Path, depth: u32) -> Result<()> {
 /// Tries the replicas in order. Returns the one that delivered the backup.
 fn fetch_from_any<'a>(
     addresses: &'a [String],
-    as_rdb: bool,
+    args: &BackupArgs,
     output: &mut Output<'_>,
 ) -> Result<(&'a str, Summary)> {
     for (number, address) in (1..).zip(addresses) {
-        match fetch(address, as_rdb, output) {
+        match fetch(address, args, output) {
             Ok(fetched) => return Ok((address, fetched)),
             Err(error) if number < addresses.len() && output.reset() => {
                 tracing::warn!("{error:#}; trying the next replica");
@@ -391,7 +391,7 @@ fn fetch_from_any<'a>(
 }
 
 /// Writes a backup to `output`, and verifies it.
-fn fetch(address: &str, as_rdb: bool, output: &mut Output<'_>) -> Result<Summary> {
+fn fetch(address: &str, args: &BackupArgs, output: &mut Output<'_>) -> Result<Summary> {
     let reply = admin::backup(address).map_err(|error| {
         let what = match error {
             admin::AdminError::Io(_) => "cannot reach",
@@ -400,24 +400,42 @@ fn fetch(address: &str, as_rdb: bool, output: &mut Output<'_>) -> Result<Summary
         anyhow::Error::new(error).context(format!("{what} {address}"))
     })?;
     let input = Blocks { reply, left: 0, progress: Progress::new("received") };
-    let copied = if as_rdb { convert(input, &mut *output) } else { copy(input, &mut *output) };
-    // A local write error is not the replica's fault.
+    let copied = if args.rdb { convert(input, args.rdb_for, output) } else { copy(input, output) };
+    // A failure to write the file is not the replica's fault.
     if output.has_failed {
         return copied;
     }
     copied.with_context(|| format!("cannot back up from {address}"))
 }
 
-fn copy(input: impl Read, output: impl Write) -> Result<Summary> {
+fn copy(input: impl Read, output: &mut Output<'_>) -> Result<Summary> {
     Ok(Summary::read(Tee { input, output })?)
 }
 
 /// Converts a backup to an RDB file. The returned summary has the size of the backup, not of the
 /// RDB file.
-fn convert(input: impl Read, output: impl Write) -> Result<Summary> {
+fn convert(
+    input: impl Read,
+    reader: Option<RdbReader>,
+    output: &mut Output<'_>,
+) -> Result<Summary> {
     let (summary, machine) = Summary::load(input)?;
-    rdb::export(machine.store(), io::BufWriter::new(output))?;
-    Ok(summary)
+    let label = format!("{:016x} {}", summary.source.cluster, summary.source.slot.0);
+    let reader = reader.map(|reader| match reader {
+        RdbReader::Redis7 => rdb::Reader::Redis7,
+        RdbReader::Valkey9 => rdb::Reader::Valkey9,
+    });
+    let exported = rdb::export(machine.store(), &label, reader, io::BufWriter::new(&mut *output));
+    // Another replica would deliver the same data.
+    output.has_failed |= exported.is_err();
+    match exported {
+        Ok(()) => Ok(summary),
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => bail!(
+            "{error}. Name the server with `--rdb-for redis7` (Redis 7.0) or `--rdb-for valkey9` \
+             (Valkey 9.1 or Redis 8.8)"
+        ),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// The blocks in the reply to `QUORATE BACKUP`.

@@ -29,6 +29,7 @@ mod process_pages;
 mod process_partitions;
 mod process_queues;
 mod process_recover;
+mod process_redis;
 mod process_replay;
 mod process_sentinel;
 mod process_service;

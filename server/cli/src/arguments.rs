@@ -482,9 +482,21 @@ pub struct BackupArgs {
     /// holds the whole data set in memory.
     #[arg(long)]
     pub rdb: bool,
+    /// The server that will load the RDB file. Only needed if the export fails and asks for it.
+    #[arg(long, value_name = "SERVER", requires = "rdb")]
+    pub rdb_for: Option<RdbReader>,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
+}
+
+/// The servers that encode some streams differently.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum RdbReader {
+    /// Redis 7.0.
+    Redis7,
+    /// Valkey 9.1, and also Redis 8.8.
+    Valkey9,
 }
 
 /// `quorate restore`
@@ -502,7 +514,8 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "CONFIG", group = "target")]
     pub config: Vec<PathBuf>,
     /// When importing an RDB file, skip records that Quorate does not support, such as functions
-    /// and module data. Without this option, the command lists such records and imports nothing.
+    /// and module data, or the incremental files of an append-only directory. Without this option,
+    /// the command lists what it would skip and imports nothing.
     #[arg(long)]
     pub skip_unsupported: bool,
 }

@@ -72,46 +72,6 @@ pub fn format_double(number: f64, digits: usize) -> String {
     }
 }
 
-/// Prints a number as Valkey prints a score, with only as many digits as it takes to read it back.
-pub fn format_shortest(number: f64) -> String {
-    let integer = number as i64;
-    if (integer as f64).to_bits() == number.to_bits() && integer.unsigned_abs() <= 1 << 62 {
-        return integer.to_string();
-    }
-    if number == 0.0 || !number.is_finite() {
-        return number.to_string().to_ascii_lowercase();
-    }
-
-    // The number is `digits` times 10^`scale`, and its first digit stands for 10^`exponent`.
-    let (digits, scale) = shortest_digits(number.abs());
-    let count = digits.len() as i32;
-    let exponent = count + scale - 1;
-    let sign = if number < 0.0 { "-" } else { "" };
-    let zeros = |count: i32| "0".repeat(count as usize);
-    match scale {
-        0..8 => format!("{sign}{digits}{}", zeros(scale)),
-        ..0 if scale > -7 || exponent.abs() < 4 => match usize::try_from(exponent) {
-            Ok(last) => format!("{sign}{}.{}", &digits[..=last], &digits[last + 1..]),
-            Err(_) => format!("{sign}0.{}{digits}", zeros(-exponent - 1)),
-        },
-        _ if count == 1 => format!("{sign}{digits}e{exponent:+}"),
-        _ => format!("{sign}{}.{}e{exponent:+}", &digits[..1], &digits[1..]),
-    }
-}
-
-/// Returns the significant digits of a positive number, and the power of ten of the last one.
-fn shortest_digits(number: f64) -> (String, i32) {
-    let mut buffer = dtoa::Buffer::new();
-    let text = buffer.format_finite(number);
-    let (mantissa, exponent) = text.split_once('e').unwrap_or((text, "0"));
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let all = [whole, fraction].concat();
-    let digits = all.trim_end_matches('0');
-    let dropped = (all.len() - digits.len()) as i32;
-    let scale = exponent.parse().unwrap_or(0) - fraction.len() as i32 + dropped;
-    (digits.trim_start_matches('0').into(), scale)
-}
-
 /// An invalid operand or sum of `INCRBYFLOAT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FloatError {

@@ -5,6 +5,7 @@ mod disks;
 mod formats;
 mod limits;
 mod packed;
+mod rdb_export;
 mod scripts;
 mod watches;
 

@@ -99,7 +99,7 @@ async fn files_and_payloads_pass_between_redis_and_the_store() {
     }
 
     let mut exported = Vec::new();
-    rdb::export(&backend.store(), &mut exported).expect("in memory");
+    rdb::export(&backend.store(), "", Some(rdb::Reader::Redis7), &mut exported).expect("in memory");
     drop(redis);
     std::fs::write(&path, exported).expect("writable");
     let (_redis, redis_address) = Redis::start_in(directory.path()).await.expect("installed");

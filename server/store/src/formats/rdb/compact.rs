@@ -4,10 +4,13 @@
 //! all of them, while the encoder only needs listpacks, for streams. The input may come from a
 //! client through `RESTORE`, so every reader returns `None` on malformed input.
 
+use super::Reader;
 use std::borrow::Cow;
 
 /// The last byte of a listpack and of a ziplist.
 const END: u8 = 255;
+/// The size of the header of a long string in a listpack.
+const LONG_HEADER_BYTES: usize = 5;
 
 /// An element. Integers are formatted in decimal.
 pub(super) type Text<'a> = Cow<'a, [u8]>;
@@ -71,6 +74,16 @@ fn back_length_bytes(length: usize) -> usize {
     1 + [128, 16_383, 2_097_151, 268_435_455].iter().filter(|limit| length >= **limit).count()
 }
 
+/// Whether the length is exactly at a threshold where Valkey 9 uses one byte less than Redis 7.0.
+fn is_disputed(length: usize) -> bool {
+    length > 128 && back_length_bytes(length - 1) < back_length_bytes(length)
+}
+
+/// Whether every server can read a listpack that holds this string.
+pub(super) fn is_portable(text: &[u8]) -> bool {
+    !is_disputed(LONG_HEADER_BYTES + text.len())
+}
+
 fn take_from_listpack<'a>(input: &mut &'a [u8]) -> Option<Text<'a>> {
     let before = input.len();
     let text = match take_byte(input)? {
@@ -90,12 +103,10 @@ fn take_from_listpack<'a>(input: &mut &'a [u8]) -> Option<Text<'a>> {
         0xf4 => take_integer(input, 8)?,
         _ => return None,
     };
-    // Skip the back-length. If the length is exactly at one of the thresholds in
-    // `back_length_bytes`, Valkey 9 and Redis 8.8 write one byte less than Redis 7.0. Their form
-    // starts with 0x7f.
+    // Skip the back-length. The shorter form of a disputed one starts with 0x7f.
     let length = before - input.len();
     let width = back_length_bytes(length);
-    let is_short = length > 128 && back_length_bytes(length - 1) < width && *input.first()? == 0x7f;
+    let is_short = is_disputed(length) && *input.first()? == 0x7f;
     take(input, width - usize::from(is_short))?;
     Some(text)
 }
@@ -121,13 +132,17 @@ fn take_from_ziplist<'a>(input: &mut &'a [u8]) -> Option<Text<'a>> {
 }
 
 /// Builds a listpack.
-#[derive(Default)]
 pub(super) struct Listpack {
+    reader: Reader,
     elements: Vec<u8>,
     count: usize,
 }
 
 impl Listpack {
+    pub(super) fn new(reader: Reader) -> Self {
+        Self { reader, elements: Vec::new(), count: 0 }
+    }
+
     pub(super) fn push_integer(&mut self, number: u64) {
         match number {
             ..0x80 => self.push(&[number as u8], &[]),
@@ -149,7 +164,8 @@ impl Listpack {
 
         // Each byte holds seven bits. A set high bit means that the number continues to the left.
         let length = header.len() + data.len();
-        let width = back_length_bytes(length);
+        let is_short = self.reader == Reader::Valkey9 && is_disputed(length);
+        let width = back_length_bytes(length) - usize::from(is_short);
         for index in 0..width {
             let bits = (length >> (7 * (width - 1 - index))) as u8 & 0x7f;
             self.elements.push(if index == 0 { bits } else { bits | 0x80 });

@@ -4,8 +4,8 @@
 //! converts values to its compact encodings when it loads them. Streams are the exception. They
 //! have no plain encoding, so we write them as listpacks.
 
-use super::compact::Listpack;
-use super::tag;
+use super::compact::{self, Listpack};
+use super::{Reader, tag};
 use crate::data::collection::{Collection, Kind, StreamId, fields_of, id_of, score_of};
 use crate::data::groups::Group;
 use std::io::{Result, Write};
@@ -14,7 +14,13 @@ use std::io::{Result, Write};
 /// limit of 1 GiB.
 const NODE_LEN: usize = 10;
 
-pub(super) struct Encoder<W>(pub(super) W);
+pub(super) struct Encoder<W>(pub(super) W, pub(super) Reader);
+
+/// Whether a collection has the same encoding for every [`Reader`].
+pub(super) fn is_portable(collection: &Collection) -> bool {
+    collection.kind != Kind::Stream
+        || collection.iter().all(|entry| fields_of(&entry).all(compact::is_portable))
+}
 
 fn raw_id((time, sequence): StreamId) -> [u8; 16] {
     (u128::from(time) << 64 | u128::from(sequence)).to_be_bytes()
@@ -29,7 +35,7 @@ impl<W: Write> Encoder<W> {
         }
     }
 
-    fn string(&mut self, text: &[u8]) -> Result<()> {
+    pub(super) fn string(&mut self, text: &[u8]) -> Result<()> {
         self.length(text.len() as u64)?;
         self.0.write_all(text)
     }
@@ -77,7 +83,7 @@ impl<W: Write> Encoder<W> {
         for first in (0..stream.len()).step_by(NODE_LEN) {
             let entries: Vec<_> = stream.range(first..first + NODE_LEN).collect();
             let base = id_of(&entries[0]);
-            let mut node = Listpack::default();
+            let mut node = Listpack::new(self.1);
             // The node header holds the counts of entries, deleted entries and shared fields, and
             // then the 0 that terminates the shared fields.
             [entries.len() as u64, 0, 0, 0].into_iter().for_each(|it| node.push_integer(it));

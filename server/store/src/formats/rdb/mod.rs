@@ -33,6 +33,23 @@ const NAMED_MAX: usize = 20;
 /// The length of the name and the version at the beginning of a file.
 pub const HEADER_BYTES: usize = 9;
 
+/// The name of the auxiliary field that holds an export's label. Other servers ignore it.
+const LABEL: &[u8] = b"quorate-backup";
+const LABEL_BYTES_MAX: usize = 1 << 10;
+
+/// The server that will load an exported file.
+///
+/// This only matters for a stream with a field or value of 16,378 or 2,097,146 bytes. The two
+/// families encode such a string differently under the same format version. Each loads the other's
+/// encoding without an error, and crashes when a client reads the entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reader {
+    /// Redis 7.0.
+    Redis7,
+    /// Valkey 9.1, and also Redis 8.8.
+    Valkey9,
+}
+
 /// The first byte of a record: the type of a value, or an instruction.
 mod tag {
     pub(super) const STRING: u8 = 0;
@@ -295,17 +312,31 @@ impl Imported {
     }
 }
 
-/// Writes all databases as a file for Redis 7.0 and later, and for Valkey. `output` should be
-/// buffered.
+/// Writes all databases as a file for `reader`, or for any server from Redis 7.0 on if that is
+/// `None`. [`label`] reads the label back. `output` should be buffered.
 ///
 /// # Errors
-/// Returns any error from writing to `output`.
-pub fn export(store: &Store, output: impl Write) -> io::Result<()> {
-    let mut encoder = Encoder(Checked { inner: output, digest: Digest::new(CRC) });
+/// Fails with [`io::ErrorKind::Unsupported`] if the data needs a `reader` and there is none, and
+/// returns any error from writing to `output`.
+pub fn export(
+    store: &Store,
+    label: &str,
+    reader: Option<Reader>,
+    output: impl Write,
+) -> io::Result<()> {
+    let output = Checked { inner: output, digest: Digest::new(CRC) };
+    let mut encoder = Encoder(output, reader.unwrap_or(Reader::Redis7));
     write!(encoder.0, "REDIS{VERSION:04}")?;
+    encoder.0.write_all(&[tag::AUXILIARY])?;
+    encoder.string(LABEL)?;
+    encoder.string(label.as_bytes())?;
+
     for (number, database) in (0..).zip(store.databases()).filter(|(_, it)| it.table.len() > 0) {
         encoder.0.write_all(&[tag::SELECT, number])?;
         for item in database.items() {
+            if reader.is_none() && !item.collection.as_deref().is_none_or(encoder::is_portable) {
+                return Err(needs_reader(item.key));
+            }
             if item.deadline_ms != 0 {
                 encoder.0.write_all(&[tag::DEADLINE_MS])?;
                 encoder.0.write_all(&item.deadline_ms.to_le_bytes())?;
@@ -320,10 +351,41 @@ pub fn export(store: &Store, output: impl Write) -> io::Result<()> {
     inner.flush()
 }
 
+fn needs_reader(key: &[u8]) -> io::Error {
+    let key = key[..key.len().min(128)].escape_ascii();
+    let text = format!(
+        "the stream \"{key}\" has a field or value of a length that Redis 7.0 and Valkey 9 encode \
+         differently, and the wrong encoding would crash the server that reads it"
+    );
+    io::Error::new(io::ErrorKind::Unsupported, text)
+}
+
+/// Reads the label of a file that [`export`] wrote.
+///
+/// # Errors
+/// Fails for any other file.
+pub fn label(input: impl Read) -> io::Result<String> {
+    let mut decoder =
+        Decoder { input, version: 0, work: u64::MAX, headroom: 0, bytes_max: LABEL_BYTES_MAX };
+    let mut read = || -> Result<_, Error> {
+        let is_labelled = version(&decoder.array::<HEADER_BYTES>()?).is_some()
+            && decoder.byte()? == tag::AUXILIARY
+            && decoder.string()? == LABEL;
+        Ok(if is_labelled { String::from_utf8(decoder.string()?).ok() } else { None })
+    };
+    match read() {
+        Ok(Some(label)) => Ok(label),
+        Err(Error::Io(error)) => Err(error),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "not an RDB file that Quorate wrote")),
+    }
+}
+
 /// Builds the `DUMP` payload for `collection`, or for `string` if there is no collection.
 pub(crate) fn dump(string: &[u8], collection: Option<&Collection>) -> Vec<u8> {
     let mut payload = Vec::new();
-    Encoder(&mut payload).record(None, string, collection).expect("writing to memory");
+    Encoder(&mut payload, Reader::Redis7)
+        .record(None, string, collection)
+        .expect("writing to memory");
     payload.extend(VERSION.to_le_bytes());
     payload.extend(crc_fast::checksum(CRC, &payload).to_le_bytes());
     payload

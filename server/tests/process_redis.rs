@@ -1,0 +1,61 @@
+//! Tests results that an application which comes from Redis or Valkey relies on.
+
+use crate::process::Cluster;
+use crate::process::client::{Client, Reply};
+use crate::process_backup::{ran, text};
+use std::fs;
+
+/// A client checks that a lock is free, while another one takes and releases it on another replica.
+#[test]
+fn watch_notices_a_released_lock() {
+    let cluster = Cluster::start("watch-lock", "memory");
+    let mut other = Client::new(&cluster.address(cluster.leader()));
+    let mut client = Client::new(&cluster.address(cluster.follower(&[])));
+    for (lock, balance) in [("lock", "100"), ("unrelated", "90")] {
+        other.insist("SET balance 100");
+        client.insist("WATCH lock");
+        other.insist(&format!("SET {lock} mine"));
+        other.insist(&format!("DEL {lock}"));
+        for command in ["MULTI", "SET balance 90", "EXEC"] {
+            client.reply(command);
+        }
+        assert_eq!(other.insist("GET balance"), Reply::text(balance));
+    }
+}
+
+#[test]
+fn base_of_an_append_only_directory_is_imported_only_if_complete() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let base = b"REDIS0010\xfa\x08aof-base\xc0\x01\x00\x01k\x01v\xff\0\0\0\0\0\0\0\0";
+    fs::write(path("base.rdb"), base).unwrap();
+    let restore = |target: &str, options: &[&str], code| {
+        let words = ["restore", &text(&path("base.rdb")), "--dir", &text(&path(target))];
+        ran(&[&words[..], options].concat(), code)
+    };
+
+    assert!(restore("alone", &[], 2).contains("writes since the last rewrite"));
+    let manifest = "file base.rdb seq 1 type b\nfile incr.aof seq 1 type i\n";
+    fs::write(path("appendonly.aof.manifest"), manifest).unwrap();
+    restore("missing", &[], 2);
+    fs::write(path("incr.aof"), "").unwrap();
+    assert!(restore("complete", &[], 0).contains("imported 1 key"));
+    fs::write(path("incr.aof"), "*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n").unwrap();
+    restore("incomplete", &[], 2);
+    assert!(restore("forced", &["--skip-unsupported"], 0).contains("warning"));
+}
+
+#[test]
+fn export_of_an_ambiguous_stream_needs_a_reader() {
+    let cluster = Cluster::start("rdb-reader", "file");
+    let address = cluster.address(cluster.leader());
+    Client::new(&address).insist(&format!("XADD events 1-1 field {}", "x".repeat(16_378)));
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("dump.rdb");
+    let export = ["backup", &address, &text(&file), "--rdb"];
+
+    assert!(ran(&export, 2).contains("--rdb-for valkey9"));
+    assert!(!file.exists());
+    ran(&[&export[..], &["--rdb-for", "valkey9"]].concat(), 0);
+    assert!(fs::read(&file).unwrap().windows(3).any(|bytes| bytes == b"x\x7f\xff"));
+}
