@@ -231,7 +231,7 @@ pub mod front_end {
     pub use crate::executor::Executor;
     #[doc(hidden)]
     pub use quorate_replica::Commands;
-    pub use quorate_replica::{FrontEnd, LocalClient, Reply};
+    pub use quorate_replica::{Absences, FrontEnd, LocalClient, Reply};
 }
 
 /// Transports, errors and limits for a [`Client`].

@@ -44,6 +44,7 @@ pub mod threads;
 
 pub use checkpoint::view::CheckpointView;
 pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
+pub use client::absences::Absences;
 pub use client::admin::{BackupError, INIT_GRACE};
 pub use client::commands::Commands;
 pub use client::handle::Handle;

@@ -25,6 +25,36 @@ fn assert_resumes(cluster: &Cluster, nodes: &[u16], after: &str) {
     assert!(elapsed < RESUMED_MAX, "service after {after}: {elapsed:?}");
 }
 
+/// The requests wait in the sockets of a paused leader, or in its listener's backlog (rule S18).
+#[test]
+fn abandoned_writes_do_not_overwrite_later_ones() {
+    let mut cluster = Cluster::start("abandoned-writes", "memory");
+    let leader = cluster.leader();
+    let mut other = Client::new(&cluster.address(cluster.follower(&[])));
+    let address = cluster.address(leader);
+    let connect = || TcpStream::connect(&address).unwrap();
+    let established = [connect(), connect()];
+    Client::new(&address).insist("SET accepted both");
+
+    cluster.pause(leader);
+    let requests = ["SET a old", "MULTI\r\nSET b old\r\nEXEC", "SET c old"];
+    for (mut stream, request) in established.into_iter().chain([connect()]).zip(requests) {
+        stream.write_all(format!("{request}\r\n").as_bytes()).unwrap();
+    }
+    other.insist("MSET a new b new c new");
+    // This sleep sets the length of the pause.
+    std::thread::sleep(Duration::from_millis(500));
+    cluster.resume(leader);
+
+    let mut client = Client::new(&address);
+    client.insist("SET behind the-others");
+    cluster.wait("closed connections", || {
+        let Reply::Bulk(Some(info)) = client.reply("INFO clients") else { panic!() };
+        String::from_utf8_lossy(&info).contains("connected_clients:1\r").then_some(())
+    });
+    assert_eq!(client.insist("MGET a b c"), Reply::Array(Some(vec![Reply::text("new"); 3])));
+}
+
 #[test]
 #[ignore = "very slow"]
 fn long_service_returns_after_partitions() {

@@ -5,6 +5,7 @@
 //! [`batches`], each of which counts as a single request from then on. All admission rules are in
 //! `node/requests/inbox.rs`.
 
+pub(crate) mod absences;
 pub(crate) mod admin;
 pub(crate) mod batches;
 pub(crate) mod commands;

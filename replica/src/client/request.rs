@@ -1,5 +1,6 @@
 //! The queue between this process's clients and the replica's thread.
 
+use crate::client::absences::SharedAbsences;
 use crate::client::batches::{CallerBatch, SharedBatches};
 use crate::client::commands::Commands;
 use crate::client::completion::{Completer, Framing, Ticket};
@@ -486,6 +487,7 @@ pub(crate) struct Shared {
     pub(crate) is_querying: AtomicBool,
     /// An [`Availability`].
     pub(crate) availability: AtomicU8,
+    pub(crate) absences: SharedAbsences,
     /// The application tag in this replica's rows.
     pub(crate) app_tag: AtomicU32,
     /// Replica ID of the known leader; 0 if there is none.
@@ -539,6 +541,7 @@ impl Shared {
             stamp_ms: AtomicU64::new(0),
             is_querying: AtomicBool::new(false),
             availability: AtomicU8::new(Availability::Starting as u8),
+            absences: SharedAbsences::default(),
             app_tag: AtomicU32::new(0),
             leader: AtomicU16::new(0),
             wants_epochs: AtomicBool::new(false),

@@ -129,6 +129,8 @@ impl Running<'_> {
             }
             Notice::SteppedDown(ballot, reason) => {
                 tracing::warn!(%ballot, reason, "stepped down: this replica is no longer the leader");
+                let now = self.parts.env.now();
+                self.parts.clients.sessions.attend(|it| it.on_stepped_down(now));
                 self.parts.clients.sessions.end_epoch(&Reason::LeadershipEnded);
                 Some(Notification::SteppedDown(ballot))
             }
@@ -150,6 +152,7 @@ impl Running<'_> {
             }
             Notice::Transferring(to) => {
                 tracing::info!(%to, "transferring leadership");
+                self.parts.clients.sessions.attendance.set_transferring(true);
                 Some(Notification::Transferring(to))
             }
             Notice::TransferFailed(to) => {
@@ -160,6 +163,7 @@ impl Running<'_> {
                 );
                 let reason = "the other replica did not take over in time; check it, then retry";
                 self.parts.clients.end_transfer(Err(reason));
+                self.parts.clients.sessions.attendance.set_transferring(false);
                 Some(Notification::TransferFailed(to))
             }
             Notice::Configured { id, finalized } => {

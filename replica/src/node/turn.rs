@@ -41,6 +41,9 @@ impl Running<'_> {
         self.sample(&[Stage::Replied]);
         if has_jumped {
             self.core.on_clock_anomaly();
+            // The monotonic clock does not count the time for which the host was suspended.
+            let now = self.parts.env.now();
+            self.parts.clients.sessions.attend(|it| it.on_pause(now, now));
         }
         if self.parts.time.is_due(self.parts.env.now()) {
             self.adjust_time();
@@ -400,6 +403,9 @@ impl Parts {
             self.log.skip_process_pause(now);
             self.monitor.skip_process_pause(now);
         }
+        if let Some(core) = core {
+            self.check_attendance(core, gap);
+        }
         let seen = self.observe(core);
         let before = self.monitor.availability();
         if self.monitor.update(now, &seen) {
@@ -446,6 +452,20 @@ impl Parts {
         let expired_reads = clients.reads.expire(&expiry);
         self.metrics.counters.requests_failed += expired_reads;
         self.log_failed_requests(expired_reads);
+    }
+
+    /// Notices a pause from the `gap` since the last check, and publishes the absences (rule S18).
+    fn check_attendance(&mut self, core: &Paxos, gap: Nanos) {
+        let (now, sessions) = (self.env.now(), &mut self.clients.sessions);
+        let committed = || {
+            let rows = core.peer_nodes().filter_map(|peer| core.peer_row(peer));
+            rows.map(|(row, _)| row.commit_slot).fold(core.commit_slot(), Slot::max)
+        };
+        sessions.attend(|attendance| {
+            attendance.on_check(gap, core.is_quiescent(), core.election_timeout_max(), now);
+            attendance.update(now, core.applied_slot(), committed);
+        });
+        self.env.shared.absences.publish(sessions.attendance.absences());
     }
 
     fn log_failed_requests(&mut self, expired_reads: u64) {

@@ -9,7 +9,7 @@
 use crate::pubsub::Broker;
 use crate::settings::SizeLimits;
 use bytes::Bytes;
-use quorate::front_end::Commands;
+use quorate::front_end::{Absences, Commands};
 use quorate_machine::Memory;
 use std::future::Future;
 use std::sync::Arc;
@@ -77,10 +77,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Whether this process has just resumed after a long pause. The backend holds writes back
-    /// during that time, so that connections can drop the writes of clients that have given up.
-    fn was_paused(&self) -> bool {
-        false
+    /// How often this replica has been paused or cut off. The backend holds writes back after each
+    /// time, so that connections can drop the writes of clients that have given up.
+    fn absences(&self) -> Absences {
+        Absences::default()
     }
 
     /// Whether there is currently a leader to send commands to.

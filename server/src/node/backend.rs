@@ -3,7 +3,7 @@
 use crate::node::disk::{call_bytes_max, only_add_data};
 use crate::node::health::Health;
 use crate::node::verdict::Scope;
-use quorate::front_end::Commands;
+use quorate::front_end::{Absences, Commands};
 use quorate::members::{INIT_GRACE, ReconfigurationError};
 use quorate::status::{Availability, RoleName, Status};
 use quorate::{Bytes, Consistency, Failure, Handle, NodeId, Reason, Slot};
@@ -314,9 +314,6 @@ fn failure_code(reason: &Reason) -> &'static str {
 
 impl Backend for ReplicaBackend {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
-        while self.was_paused() {
-            Box::pin(tokio::time::sleep(STATUS_INTERVAL)).await;
-        }
         self.check_loaded().await?;
         self.check_leader()?;
         if !self.knows_settings() {
@@ -378,8 +375,9 @@ impl Backend for ReplicaBackend {
         self.is_unavailable() && self.health.has_given_up.load(Ordering::Relaxed)
     }
 
-    fn was_paused(&self) -> bool {
-        self.health.pauses.is_aftermath()
+    #[inline]
+    fn absences(&self) -> Absences {
+        self.handle.absences()
     }
 
     fn has_leader(&self) -> bool {

@@ -3,7 +3,6 @@
 
 use super::certificates::CertificateHealth;
 use super::drift::Drift;
-use super::pause::Pauses;
 use super::verdict::{Checks, connected_peer, other_voters};
 use parking_lot::Mutex;
 use quorate::options::StorageBackend;
@@ -73,7 +72,6 @@ pub struct Health {
     limit_settings: Mutex<Option<((u64, Duration), Instant)>>,
     /// The largest data set that fits on this replica's disk.
     pub(super) disk_limit: AtomicU64,
-    pub(super) pauses: Pauses,
 }
 
 impl Health {
@@ -93,7 +91,6 @@ impl Health {
             newest_status: Mutex::new((0, Instant::now())),
             limit_settings: Mutex::default(),
             disk_limit: u64::MAX.into(),
-            pauses: Pauses::new(),
         })
     }
 
@@ -248,7 +245,6 @@ impl Health {
         let mut logged = Vec::new();
         let mut was_sound = false;
         while !self.replica.is_stopped() {
-            self.pauses.tick();
             let next = Instant::now() + WATCH_INTERVAL;
             // Check more often while unhealthy, because the peers are waiting to hear that this
             // replica has started or recovered.

@@ -9,7 +9,6 @@ pub mod health;
 pub mod http;
 pub mod metrics;
 pub mod page;
-mod pause;
 #[cfg(feature = "rdma")]
 mod rdma_clients;
 pub mod serve;

@@ -58,7 +58,7 @@ impl Health {
         let slot = evidence_slot(&self.replica_status().0);
         let verdict = loop {
             let (status, problems) = self.examine();
-            let has_write = has_own_write(&status, slot) && !self.pauses.is_aftermath();
+            let has_write = has_own_write(&status, slot) && !self.replica.absences().is_recent();
             let verdict = judge(&status, &problems, slot, has_write);
 
             let is_reached = match scope {

@@ -219,6 +219,7 @@ impl Running<'_> {
         metrics.sample(&[Stage::Applied], self.core, env);
 
         let at = Moment { now, stamp_ms: time.at(now) };
+        clients.sessions.attendance.on_applied(application.summary().time_ms, at);
         let leads = self.core.own_ballot();
         let (outcomes, table) = application.take_outcomes();
         for outcome in outcomes {

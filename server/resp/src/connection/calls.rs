@@ -24,6 +24,9 @@ pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// If a client closes its socket after this much silence, we assume that it has given up rather
 /// than just half-closed the connection.
 const ABANDON_TIME: Duration = Duration::from_millis(500);
+/// If it closes after waiting this long for a reply, we assume so even if it has kept sending, as
+/// the callers on a shared connection do.
+const SHARED_ABANDON_TIME: Duration = Duration::from_millis(800);
 
 /// The size limit for a connection's first batch. Later batches never get a smaller limit.
 pub(super) const FIRST_BATCH_BYTES: usize = 128 << 10;
@@ -250,6 +253,18 @@ where
         Ok(false)
     }
 
+    /// Returns once we know that the client has not left during an absence of this replica.
+    ///
+    /// # Errors
+    /// See [`super::presence::Presence::confirm`].
+    pub(super) async fn confirm_presence(&mut self) -> io::Result<()> {
+        let Self { presence, io, account, backend, .. } = self;
+        if presence.is_in_doubt(backend.absences()) {
+            Box::pin(presence.confirm(io, account, backend)).await?;
+        }
+        Ok(())
+    }
+
     /// Proposes commands and records whether they may have taken effect.
     async fn write(
         &mut self,
@@ -258,6 +273,7 @@ where
         commands: Commands,
         attempt: Attempt,
     ) -> io::Result<CallResult> {
+        self.confirm_presence().await?;
         let bytes = commands.len();
         let started = (bytes >= FIRST_BATCH_BYTES / 4).then(Instant::now);
         let outcome = self.propose(call, count, commands, attempt).await?;
@@ -306,7 +322,7 @@ where
             tokio::select! {
                 biased;
                 result = &mut written => return Ok(result.into()),
-                () = timer => {}
+                () = &mut *timer => {}
             }
         }
 
@@ -319,17 +335,28 @@ where
                 result = &mut written => return Ok(result.into()),
                 read = read_ahead(&mut self.io, &mut self.account, batch_bytes) => {
                     self.io.has_ended |= read.is_err();
+                    if !self.io.has_ended {
+                        heard_at = Instant::now();
+                    }
                 }
-            }
-            if !self.io.has_ended {
-                heard_at = Instant::now();
+                () = &mut *timer => {
+                    timer.as_mut().reset(Instant::now() + WATCH_INTERVAL);
+                    let confirmed =
+                        self.presence.confirm(&mut self.io, &mut self.account, &self.backend);
+                    tokio::select! {
+                        biased;
+                        result = &mut written => return Ok(result.into()),
+                        confirmed = Box::pin(confirmed) => confirmed?,
+                    }
+                }
             }
         }
 
         // Cancel the write if we cannot tell a half-close from a client that has given up. That is
-        // the case after a process pause, and during a retry, because `heard_at` restarts with each
+        // the case after an absence, and during a retry, because `heard_at` restarts with each
         // attempt.
-        if self.backend.was_paused() || attempt == Attempt::Retry {
+        let is_in_doubt = || self.presence.is_in_doubt(self.backend.absences());
+        if is_in_doubt() || attempt == Attempt::Retry {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         // A client that closes long after its last request has probably timed out, and would never
@@ -337,7 +364,9 @@ where
         // this call, unless the call is a blocking pop. In that case Redis also drops them along
         // with the client.
         let is_last = call == CallKind::Pop || self.io.input.is_empty();
-        if is_last && heard_at.elapsed() >= ABANDON_TIME {
+        if is_last && heard_at.elapsed() >= ABANDON_TIME
+            || began_at.elapsed() >= SHARED_ABANDON_TIME
+        {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         // A tool such as `nc` half-closes the socket right away but still expects the reply. But
@@ -350,8 +379,8 @@ where
             if let Ok(result) = timeout(grace, &mut written).await {
                 return Ok(result.into());
             }
-            if call == CallKind::Pop || !self.backend.has_leader() || began_at.elapsed() >= patience
-            {
+            let is_stuck = !self.backend.has_leader() || began_at.elapsed() >= patience;
+            if call == CallKind::Pop || is_stuck || is_in_doubt() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }

@@ -178,6 +178,7 @@ async fn serve_client<B: Backend>(
             return;
         }
     };
+    let absences = backend.absences();
     session.report_logins_to(stream.login_flag());
     if let Ok(address) = stream.get_ref().local_addr() {
         session.client.local.get_or_init(|| address);
@@ -191,13 +192,14 @@ async fn serve_client<B: Backend>(
     // An error only closes this connection, and the client will notice that.
     let _: io::Result<()> = match accepted {
         Ok(Accepted::Plaintext(stream)) => {
-            Connection::new(Stream::Tcp(stream), backend, session, stopped).serve_plaintext().await
+            let connection = Connection::new(Stream::Tcp(stream), backend, session, stopped);
+            connection.accepted_after(absences).serve_plaintext().await
         }
         // Boxed, because otherwise a plaintext connection's future would also reserve memory for
         // TLS.
         Ok(Accepted::Encrypted(stream)) => {
-            Box::pin(Connection::new(Stream::Other(stream), backend, session, stopped).serve())
-                .await
+            let connection = Connection::new(Stream::Other(stream), backend, session, stopped);
+            Box::pin(connection.accepted_after(absences).serve()).await
         }
         Err(error) => Err(error),
     };

@@ -16,6 +16,7 @@ pub(crate) mod event_loop;
 pub(crate) mod handshake;
 pub(crate) mod listener;
 mod outage;
+mod presence;
 mod stream;
 mod tally;
 
@@ -23,7 +24,7 @@ use crate::backend::{Backend, SubmitError};
 use crate::batch::RequestBatch;
 use crate::commands::{local, quorate_command};
 use crate::memory::{Account, POLL_INTERVAL};
-use crate::next_action::NextAction;
+use crate::next_action::{Deferred, NextAction};
 use crate::renderer::Renderer;
 use crate::session::{Flow, RedisSession};
 use crate::settings::Settings;
@@ -32,6 +33,8 @@ use bytes::{Buf, BytesMut};
 use calls::Calls;
 use duplex::{BUSY_READ_BYTES, Duplex, IDLE_READ_BYTES, Progress};
 use outage::{AfterFailure, SETTLE_TIME, Stage};
+use presence::Presence;
+use quorate::front_end::Absences;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -69,6 +72,7 @@ pub struct Connection<S, B> {
     tally: Tally,
     account: Account,
     stage: Stage,
+    presence: Presence,
     /// When the connection counts as established at the latest, unless it began during an outage.
     settles_at: Option<Instant>,
     /// Whether the last blocking pop found an element without waiting.
@@ -116,6 +120,7 @@ where
             io: Duplex::new(stream),
             parser: Parser::new(backend.size_limits().parser_limits()),
             settles_at: (!backend.is_unavailable()).then(|| Instant::now() + SETTLE_TIME),
+            presence: Presence::new(backend.absences()),
             backend,
             account: Account::new(Arc::clone(&session.statistics.memory), session.client.id),
             batch_bytes: calls::FIRST_BATCH_BYTES.min(settings.max_batch_bytes),
@@ -128,6 +133,11 @@ where
             watch_timer: None,
             shutdown,
         }
+    }
+
+    /// For a connection that was accepted some time before it was created.
+    fn accepted_after(self, absences: Absences) -> Self {
+        Self { presence: Presence::new(absences), ..self }
     }
 
     /// Serves requests until the client disconnects, sends `QUIT`, violates the protocol or exceeds
@@ -206,6 +216,9 @@ where
 
     /// Performs a `NextAction` and sends the replies. Returns whether the connection is still open.
     async fn carry_out(&mut self, next_action: NextAction) -> io::Result<bool> {
+        if matches!(&next_action, NextAction::Operate(it) if !matches!(it, Deferred::Health)) {
+            self.confirm_presence().await?;
+        }
         let Self { session, backend, io, .. } = self;
         let output = &mut io.output.bytes;
         match next_action {
@@ -533,6 +546,7 @@ where
             () = idle => return Err(io::ErrorKind::TimedOut.into()),
         }
 
+        self.presence.on_new_request(self.backend.absences());
         self.account.set(self.held_bytes());
         let is_open = !self.io.has_ended;
         if self.io.has_more_input && self.session.user().is_some() && !self.awaits_large_value() {

@@ -82,8 +82,8 @@ impl Stage {
         if error.remedy() != Remedy::Wait {
             return false;
         }
-        // The command may have expired only because this process was not running.
-        if backend.was_paused() {
+        // The command may have expired only because this replica was away.
+        if backend.absences().is_recent() {
             return true;
         }
         self == Self::Established && waited < backend.outage_timeout() && !backend.has_given_up()

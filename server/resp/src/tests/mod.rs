@@ -1,5 +1,6 @@
 //! Tests that run the front end against an in-process store.
 
+mod absences;
 mod collections;
 mod commands;
 mod connection;
@@ -19,6 +20,7 @@ use crate::pubsub::{self, Broker, Publisher};
 use crate::*;
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
+use quorate::front_end::Absences;
 use quorate_store::{Limits, Store, frame};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -67,6 +69,7 @@ struct Inner {
     replies_max: AtomicUsize,
     /// The error of the next calls.
     failure: Mutex<Option<SubmitError>>,
+    absences: Mutex<Absences>,
     application_version: Mutex<u32>,
     max_command_bytes: AtomicUsize,
 }
@@ -94,6 +97,7 @@ impl Single {
             write_delay_ms: AtomicU64::new(0),
             replies_max: AtomicUsize::new(usize::MAX),
             failure: Mutex::new(None),
+            absences: Mutex::default(),
             application_version: Mutex::new(1),
             max_command_bytes: AtomicUsize::new(SizeLimits::default().max_command_bytes),
         }))
@@ -206,6 +210,10 @@ impl Backend for Single {
 
     fn is_unavailable(&self) -> bool {
         matches!(*self.0.failure.lock(), Some(SubmitError::Unavailable))
+    }
+
+    fn absences(&self) -> Absences {
+        *self.0.absences.lock()
     }
 
     fn outage_timeout(&self) -> Duration {

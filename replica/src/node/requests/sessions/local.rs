@@ -53,8 +53,8 @@ const BYTES_MAX: usize = 32 << 20;
 const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// Time without progress before the first probe.
 const PROBE_AFTER: Nanos = Nanos::from_millis(250);
-/// After a pause of the process, a relay gets this long to notice that its client has disconnected.
-const RESEND_DELAY: Nanos = Nanos::from_millis(200);
+/// The timeout for one copy of a relayed command, as long as the cluster is fast.
+const RELAYED_COPY_TIMEOUT: Nanos = Nanos::from_millis(500);
 /// More than a jumbo frame.
 const PROBE_BYTES_MAX: usize = 10 << 10;
 /// Shorter commands are copied even if nothing else is waiting, as the transports would do anyway.
@@ -165,8 +165,8 @@ pub(crate) struct LocalSession {
     answered_at: Option<Nanos>,
     /// The last reply, probe or resend.
     progressed_at: Nanos,
-    /// If set, lost commands are not sent again before this time.
-    resend_from: Option<Nanos>,
+    /// Whether relayed commands wait, so that their relay can withdraw them (rule S18).
+    is_holding_relayed: bool,
     probe_timeout: RetryTimeout,
     request_timeout: Nanos,
 }
@@ -195,7 +195,7 @@ impl LocalSession {
             silent_since: None,
             answered_at: None,
             progressed_at: Nanos(0),
-            resend_from: None,
+            is_holding_relayed: false,
             probe_timeout: RetryTimeout::new(PROBE_AFTER),
             request_timeout,
         }
@@ -304,7 +304,17 @@ impl LocalSession {
 
     /// How many submissions, counted from the front, may be in flight at once.
     fn sendable(&self) -> usize {
-        self.submissions.len().min(self.sent_max)
+        let limit = self.submissions.len().min(self.sent_max);
+        if self.is_holding_relayed {
+            let is_relayed = |index: &usize| self.submissions[*index].terms.is_relayed;
+            return (self.sent..limit).find(is_relayed).unwrap_or(limit);
+        }
+        limit
+    }
+
+    /// Stops or resumes sending relayed commands, and the commands after them.
+    pub(crate) fn hold_relayed(&mut self, is_holding: bool) {
+        self.is_holding_relayed = is_holding;
     }
 
     /// Sequence number after the commands that were sent.
@@ -395,8 +405,23 @@ impl LocalSession {
             count: proposal.count,
             length: submission.len() as u32,
             is_one_request: proposal.count > 1 && !proposal.is_shared(),
-            ..self.header(submission.first, at.deadline_ms(submission.terms.deadline()))
+            ..self.header(submission.first, at.deadline_ms(self.copy_deadline(submission, at.now)))
         }
+    }
+
+    /// When a copy that is sent now must have expired (rule S15).
+    ///
+    /// A relay's client can give up at any moment and write through another replica, while the copy
+    /// is stuck on a broken link. So the copy only gets the time that it should need. One that was
+    /// merely slow is deferred, and its successor gets longer.
+    #[inline]
+    fn copy_deadline(&self, Submission { terms, .. }: &Submission, now: Nanos) -> Nanos {
+        if !terms.is_relayed {
+            return terms.deadline();
+        }
+        let waited = now.since(terms.arrived_at);
+        let timeout = RELAYED_COPY_TIMEOUT.max(self.probe_timeout.get()).max(waited + waited);
+        terms.deadline().min(now + timeout)
     }
 
     /// A probe's deadline later tells us when it was sent, and whether it completed in time.
@@ -541,8 +566,7 @@ impl LocalSession {
     pub(crate) fn on_gap(&mut self, group: &GroupHeader, now: Nanos) {
         let is_probe = group.count == 0
             && group.first_sequence == self.sent_end()
-            && group.deadline_ms >= self.probes_from_ms
-            && self.resend_from.is_none();
+            && group.deadline_ms >= self.probes_from_ms;
         self.is_doubted &= !is_probe;
         match self.delivery {
             Delivery::Trusted => self.probe(now),
@@ -572,7 +596,8 @@ impl LocalSession {
         );
         self.abandon(&Reason::SessionClosed, callers);
         let next = Self::new(next_id(self.id), self.owner, self.request_timeout);
-        *self = Self { idle_ms: self.idle_ms, answered_at: self.answered_at, ..next };
+        let Self { idle_ms, answered_at, is_holding_relayed, .. } = *self;
+        *self = Self { idle_ms, answered_at, is_holding_relayed, ..next };
     }
 
     /// Fails all commands, and stops waiting for anything.
@@ -730,7 +755,6 @@ impl LocalSession {
         for Submission { terms, .. } in in_flight.filter(|it| it.terms.is_relayed) {
             terms.pause(time.min(now.since(terms.arrived_at)));
             self.silent_since = Some(now);
-            self.resend_from = Some(now + RESEND_DELAY);
         }
     }
 
@@ -750,10 +774,6 @@ impl LocalSession {
         let now = expiry.now;
         if !self.open {
             self.silent_since.get_or_insert(now);
-        }
-        // Any report of a gap has been ignored until now.
-        if self.resend_from.take_if(|from| now >= *from).is_some() {
-            self.on_new_route(now);
         }
         // A relayed command ends when its own caller has gone, and not with the rest of its batch.
         self.split_where(|it| it.terms.is_relayed && it.proposal.caller.is_partly_gone());

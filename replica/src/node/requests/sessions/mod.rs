@@ -9,6 +9,7 @@
 //! `Sessions` has no access to the core, the log or the transport. The event loop tells it who the
 //! leader is, takes the groups that are due, and reports back what happened when they were applied.
 
+mod attendance;
 mod epoch;
 mod expiry;
 #[cfg(test)]
@@ -17,6 +18,7 @@ mod local;
 mod outcome;
 mod proxy;
 
+pub(crate) use attendance::Attendance;
 pub(crate) use expiry::{Expiry, Moment};
 pub(crate) use outcome::GroupOutcome;
 pub use proxy::GROUPS_MAX;
@@ -55,6 +57,7 @@ pub(crate) struct Sessions {
     pub(crate) epochs: Epochs,
     pub(crate) proxy: SessionProxy,
     pub(crate) callers: Callers,
+    pub(crate) attendance: Attendance,
     /// The local session admits no command while it has this many bytes in flight.
     bytes_max: usize,
     route: Route,
@@ -79,6 +82,7 @@ impl Sessions {
             epochs: Epochs::new(id, request_timeout, epoch),
             proxy: SessionProxy::new(request_timeout),
             callers: Callers::default(),
+            attendance: Attendance::default(),
             // With this limit, what two followers forward fits in the leader's log window. That
             // option therefore also bounds the memory used by commands waiting on the leader.
             bytes_max: (window_bytes_max / 2).max(IN_FLIGHT_BYTES_MIN),
@@ -139,6 +143,7 @@ impl Sessions {
     pub(crate) fn are_idle(&self) -> bool {
         self.local.is_idle()
             && self.callers.is_idle()
+            && self.attendance.is_idle()
             && self.proxy.is_empty()
             && self.epochs.session().is_none_or(LocalSession::is_idle)
     }
@@ -162,10 +167,17 @@ impl Sessions {
     /// the congestion.
     pub(crate) fn on_new_route(&mut self, route: Route, now: Nanos) {
         self.route = route;
+        self.attend(|attendance| attendance.on_route(route.target.is_some(), now));
         if route != Route::default() && route != self.used_route {
             self.used_route = route;
             self.on_possible_loss(now);
         }
+    }
+
+    /// Tells [`Attendance`] of an event, and holds or releases the relayed commands (rule S18).
+    pub(crate) fn attend(&mut self, event: impl FnOnce(&mut Attendance)) {
+        event(&mut self.attendance);
+        self.local.hold_relayed(self.attendance.is_holding());
     }
 
     /// There is a new connection to `peer`. What was forwarded over the previous one may be lost.
@@ -234,6 +246,7 @@ impl Sessions {
     pub(crate) fn on_restored(&mut self, table: &SessionTable, now: Nanos) {
         self.local.on_restored(table, now, &mut self.callers);
         self.proxy.on_restored(table);
+        self.attendance.on_restored();
         // The checkpoint may cover some of the `Leadership`'s commands. The next check starts a new
         // session.
         self.end_epoch(&Reason::Restoring);

@@ -373,6 +373,35 @@ fn abandoned_command_is_not_renewed() {
     assert_eq!(session.in_flight(), 0);
 }
 
+// Rule S15.
+#[test]
+fn relayed_copy_expires_long_before_its_timeout() {
+    let mut session = open_session();
+    let terms = Terms { is_relayed: true, ..Terms::new(Nanos::from_millis(5_000)) };
+    let (proposal, _outcome) = fixtures::proposal(&["a"]);
+    session.submit(proposal, terms, Nanos(0));
+    assert_eq!(send(&mut session, 0)[0].deadline_ms, 400);
+
+    // The link takes a second.
+    session.resend(Nanos::from_millis(1_000));
+    assert_eq!(send(&mut session, 1_000)[0].deadline_ms, 2_600);
+}
+
+// Rule S18.
+#[test]
+fn hold_stops_at_the_first_relayed_command() {
+    let mut session = open_session();
+    session.hold_relayed(true);
+    let _own = submit(&mut session, &["a"], 100);
+    let (proposal, _relayed) = fixtures::proposal(&["b"]);
+    session.submit(proposal, Terms { is_relayed: true, ..Terms::new(TIMEOUT) }, Nanos(0));
+    assert_eq!(numbers(&send(&mut session, 0)), [(1, 1)]);
+    assert!(!session.is_due());
+
+    session.hold_relayed(false);
+    assert_eq!(numbers(&send(&mut session, 0)), [(2, 1)]);
+}
+
 // Rule S17.
 #[test]
 fn pause_is_not_latency() {
