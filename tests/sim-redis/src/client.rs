@@ -11,6 +11,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
 
+/// How long a client waits for a paused replica to answer its handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A value of RESP2. Simple and bulk strings are both text.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Reply {
@@ -170,7 +173,8 @@ impl Client {
         }
         loop {
             for node in (self.first..).take(Cluster::REPLICAS) {
-                if let Some(link) = self.find_master(node % Cluster::REPLICAS).await {
+                let found = timeout(CONNECT_TIMEOUT, self.find_master(node % Cluster::REPLICAS));
+                if let Ok(Some(link)) = found.await {
                     return link;
                 }
             }

@@ -10,15 +10,18 @@
 //! | --- | --- |
 //! | `run` | injects outages, and steps the replicas and the runtime |
 //! | `server` | one server process |
+//! | `host` | pauses of that process, and cuts that its clients are behind too |
 //! | `client` | a client that finds its master as common client libraries do |
-//! | `counters`, `queues`, `messages` | the workloads and their checks |
+//! | `counters`, `failover`, `queues`, `messages` | the workloads and their checks |
 //!
-//! This simulator injects a few long outages, and clients can reach every running replica.
-//! `quorate-sim` covers the opposite case of many short faults.
+//! This simulator injects a few long outages. `quorate-sim` covers the opposite case of many short
+//! faults.
 #![forbid(unsafe_code)]
 
 mod client;
 mod counters;
+mod failover;
+mod host;
 mod messages;
 mod queues;
 mod run;

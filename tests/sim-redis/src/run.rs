@@ -2,6 +2,7 @@
 //! final checks.
 
 use crate::counters::{Counters, write_sequence};
+use crate::failover::write_impatiently;
 use crate::messages::{News, await_results, leave_behind_a_backlog};
 use crate::queues::Queue;
 use crate::server::{self, Parts, Server};
@@ -107,6 +108,11 @@ async fn play(world: &Rc<World>, cluster: &RefCell<Cluster>) {
         spawn(&mut clients, world, world, async move |_, world| write_sequence(world, index).await);
         spawn(&mut clients, world, queue, Queue::fill_during_outages);
         spawn(&mut endless, world, queue, Queue::work_idly);
+        if world.has_absences {
+            spawn(&mut clients, world, world, async move |_, world| {
+                write_impatiently(world, index).await
+            });
+        }
     }
     spawn(&mut clients, world, &busy, Queue::keep_full);
     spawn(&mut clients, world, &news, News::publish);
@@ -145,20 +151,43 @@ fn spawn<T: 'static>(
 
 /// Begins an outage of the leader, of a follower, or of two replicas. Returns its duration.
 fn begin_outage(world: &World, cluster: &mut Cluster) -> Duration {
-    use Outage::{Crash, CutOff, Deaf, HungDisk, Mute};
-    let outage = world.pick(&[Crash, CutOff, CutOff, Mute, Deaf, HungDisk, HungDisk]);
-    // Durations around the time that a replica takes to declare itself unavailable, and well beyond
-    // it.
-    let duration = Duration::from_millis(world.pick(&[1_500, 2_800, 4_500, 7_000, 13_000, 13_000]));
+    use Outage::{Crash, CutOff, Deaf, HungDisk, Mute, Pause};
+    let hits_clients = world.has_absences && world.below(2) == 0;
+    let (outage, duration_ms) = if hits_clients {
+        // The server cannot send these clients away, so this must end before they are overdue.
+        (world.pick(&[Pause, CutOff]), world.pick(&[1_500, 2_800, 4_500]))
+    } else {
+        // Durations around the time that a replica takes to declare itself unavailable, and well
+        // beyond it.
+        (
+            world.pick(&[Crash, CutOff, CutOff, Mute, Deaf, HungDisk, HungDisk]),
+            world.pick(&[1_500, 2_800, 4_500, 7_000, 13_000, 13_000]),
+        )
+    };
+    let duration = Duration::from_millis(duration_ms);
     let leader = cluster.leader().unwrap_or(0);
-    let offsets: &[usize] = world.pick(&[&[0][..], &[0], &[1], &[1, 2], &[0, 1]]);
+    let mut offsets: &[usize] = world.pick(&[&[0][..], &[0], &[1], &[1, 2], &[0, 1]]);
+    if hits_clients && outage == CutOff {
+        // Without a majority, a replica takes its silent clients for patient ones (rule S18).
+        offsets = &offsets[..1];
+    }
     let victims: Vec<_> = offsets.iter().map(|it| (leader + it) % Cluster::REPLICAS).collect();
 
     world.log(&format!(
-        "{outage:?} of {victims:?}, counted from 0, for {duration:?}; {leader} leads"
+        "{outage:?} of {victims:?}, counted from 0, for {duration:?}; {leader} leads; \
+         clients are hit: {hits_clients}"
     ));
     for node in &victims {
         cluster.inject(outage, *node, duration);
+        match &world.servers.borrow()[*node] {
+            Some(server) if outage == Pause => server.pause.schedule(Duration::ZERO..duration),
+            Some(server) if hits_clients => {
+                // If the clients are hit a little later, their last requests are stranded there.
+                let period = Duration::from_millis(world.pick(&[0, 100, 100]))..duration;
+                server.cut_off(period, || Duration::from_millis(world.below(3_000) as u64));
+            }
+            _ => {}
+        }
     }
     let from = world.now();
     let results = world.results.clone();

@@ -1,5 +1,6 @@
 //! One server process, assembled the same way as in `quorate serve` but without sockets.
 
+use crate::host::{Socket, Stoppage};
 use quorate::{BytesMut, Handle, NodeId};
 use quorate_cli::config::OnFollower;
 use quorate_machine::{Keyspace, KvMachine};
@@ -11,6 +12,7 @@ use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::health::{Checked, Health};
 use quorate_simulator::{AnyStateMachine, Cluster};
 use quorate_store::{Command, Limits};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::DuplexStream;
@@ -58,6 +60,11 @@ pub(crate) struct Server {
     tasks: JoinSet<()>,
     shutdown: watch::Sender<bool>,
     accepted: u64,
+    pub(crate) pause: Stoppage,
+    /// Stops new connections.
+    cut: Stoppage,
+    /// One for each connection.
+    sockets: Vec<Stoppage>,
 }
 
 impl Server {
@@ -73,8 +80,10 @@ impl Server {
         let mut initialize = BytesMut::new();
         Command::Initialize { hash_key: [process, 1], memory_max: 0 }.encode(&mut initialize);
         let mut tasks = JoinSet::new();
-        tasks.spawn(parts.dispatcher.run());
-        tasks.spawn(backend.clone().run_background(NAME.into(), initialize.freeze()));
+        let pause = Stoppage::new();
+        tasks.spawn(pause.clone().govern(parts.dispatcher.run()));
+        let background = backend.clone().run_background(NAME.into(), initialize.freeze());
+        tasks.spawn(pause.clone().govern(background));
         Self {
             process,
             backend,
@@ -83,20 +92,41 @@ impl Server {
             shutdown: watch::Sender::new(false),
             tasks,
             accepted: 0,
+            pause,
+            cut: Stoppage::new(),
+            sockets: Vec::new(),
         }
     }
 
-    /// Opens a connection that carries at most `buffer_bytes` at a time.
-    pub(crate) fn accept(&mut self, buffer_bytes: usize) -> DuplexStream {
+    /// Cuts the server off from its clients. Each open connection recovers a further
+    /// `retransmission` later.
+    pub(crate) fn cut_off(&self, period: Range<Duration>, retransmission: impl Fn() -> Duration) {
+        for socket in &self.sockets {
+            socket.schedule(period.start..period.end + retransmission());
+        }
+        self.cut.schedule(Duration::ZERO..period.end);
+    }
+
+    /// Opens a connection that carries at most `buffer_bytes` at a time. During a pause, it waits
+    /// in the backlog.
+    pub(crate) fn accept(&mut self, buffer_bytes: usize) -> Option<DuplexStream> {
+        if self.cut.end().is_some() {
+            return None;
+        }
         let (client, socket) = tokio::io::duplex(buffer_bytes);
+        let stoppage = Stoppage::new();
+        let socket = Socket::new(socket, stoppage.clone());
+        self.sockets.push(stoppage);
         self.accepted += 1;
         let statistics = Arc::clone(&self.statistics);
         let session =
             RedisSession::new(self.accepted, None, statistics, Arc::clone(&self.settings));
         let backend = self.backend.clone();
-        let connection = Connection::new(socket, backend, session, self.shutdown.subscribe());
-        self.tasks.spawn(async { drop(connection.serve().await) });
-        client
+        let shutdown = self.shutdown.subscribe();
+        let serve =
+            async { drop(Connection::new(socket, backend, session, shutdown).serve().await) };
+        self.tasks.spawn(self.pause.clone().govern(serve));
+        Some(client)
     }
 
     /// Whether one of its tasks has panicked.

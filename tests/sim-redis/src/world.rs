@@ -44,6 +44,9 @@ pub(crate) struct World {
     /// Whether clients send scripts that exceed a limit. Only odd seeds do, so that the regression
     /// seeds in `tests/`, which are even, still repeat their original runs.
     pub(crate) aborts_scripts: bool,
+    /// Whether hosts pause and lose their network, and clients abandon writes. That too only
+    /// happens with odd seeds.
+    pub(crate) has_absences: bool,
     random: RefCell<fastrand::Rng>,
     pub(crate) violation: RefCell<Option<String>>,
     /// Counts the interesting situations that a search should reach.
@@ -61,6 +64,7 @@ impl World {
             outages: RefCell::default(),
             is_active: Cell::new(true),
             aborts_scripts: seed % 2 == 1,
+            has_absences: seed % 2 == 1,
             random: RefCell::new(fastrand::Rng::with_seed(seed)),
             violation: RefCell::default(),
             counts: RefCell::default(),
@@ -105,10 +109,10 @@ impl World {
         self.violation.borrow_mut().get_or_insert(what);
     }
 
-    /// A connection to `node`, if its process runs. Some of them split every request.
+    /// A connection to `node`, if we can reach it. Some of them split every request.
     pub(crate) fn dial(&self, node: usize) -> Option<DuplexStream> {
         let buffer_bytes = self.pick(&[23, 4 << 10, 4 << 10, 4 << 10]);
-        Some(self.servers.borrow_mut()[node].as_mut()?.accept(buffer_bytes))
+        self.servers.borrow_mut()[node].as_mut()?.accept(buffer_bytes)
     }
 
     /// Records that a request failed at `node`, or that a connection to it closed. This is a

@@ -18,6 +18,7 @@ fn clients_get_through_outages_and_a_seed_repeats_its_run() {
     let printed = run(17..19);
     for reached in [
         "clients that gave up a request",
+        "writes that were abandoned for another replica",
         "large scripts",
         "aborted scripts",
         "jobs of idle workers",

@@ -31,6 +31,8 @@ pub enum Outage {
     Deaf,
     /// Syncs on its disk never complete.
     HungDisk,
+    /// Its process is stopped.
+    Pause,
 }
 
 /// Replicas with default timers and accurate clocks that use TCP and file storage. The simulator's
@@ -117,6 +119,7 @@ impl Cluster {
             Outage::Mute => partition(Partition::Isolate { node, sends: true, receives: false }),
             Outage::Deaf => partition(Partition::Isolate { node, sends: false, receives: true }),
             Outage::HungDisk => Fault::Stall { node, extra: nanos },
+            Outage::Pause => Fault::Pause { node, stale: false },
         };
 
         let index =
