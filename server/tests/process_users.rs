@@ -64,6 +64,44 @@ fn administration_needs_a_login() {
 }
 
 #[test]
+fn revocation_reaches_every_replica_or_fails() {
+    const OPS: &str = "user ops on >key ~* +@all\n";
+    let directory = crate::process::Directory::new("revocation-users");
+    let file = |node: u16| directory.path().join(node.to_string());
+    let mut cluster = Cluster::prepare("revocation", "memory", |config| {
+        let file = file(config.replica.node);
+        std::fs::write(&file, format!("{OPS}user app on >word ~* +@all")).unwrap();
+        config.client.users = Some(file);
+    });
+    cluster.spawn_all();
+    let mut ops = Client::new(&cluster.address(1));
+    assert!(ops.insist("AUTH ops key").is_ok());
+    wait("a cluster", PATIENCE, || {
+        (!matches!(ops.reply("QUORATE INIT NOWAIT"), Reply::Error(_))).then_some(())
+    });
+    let admits_app = |node| Client::new(&cluster.address(node)).reply("AUTH app word").is_ok();
+    let mut error = |command| match ops.reply(command) {
+        Reply::Error(text) => text,
+        _ => String::new(),
+    };
+
+    for command in ["ACL DELUSER app", "ACL SETUSER app off", "ACL SETUSER app -set"] {
+        assert!(error(command).contains("nothing was changed"), "{command}");
+    }
+    assert!((1..=3).all(admits_app));
+
+    // Replica 3 keeps its old file. The retry changes nothing here, but must fail too.
+    (1..=2).for_each(|node| std::fs::write(file(node), OPS).unwrap());
+    assert!(error("ACL LOAD").contains("may still grant"));
+    wait("replica 2's new users", PATIENCE, || (!admits_app(2)).then_some(()));
+    assert!(error("ACL LOAD").contains("the old access: 3."));
+
+    std::fs::write(file(3), OPS).unwrap();
+    wait("the confirmation", PATIENCE, || error("ACL LOAD").is_empty().then_some(()));
+    assert!(!(1..=3).any(admits_app));
+}
+
+#[test]
 fn a_replica_beyond_loopback_needs_a_secret_and_users() {
     let directory = crate::process::Directory::new("exposed");
     let check = |host: &str, replica_keys: &str| {

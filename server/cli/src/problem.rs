@@ -274,9 +274,8 @@ impl Hint for ServerProblem {
                  FILE`, or delete them from the file and restart this replica"
             }
             Self::UsersDiffer { .. } => {
-                "Run the same `ACL` command on every replica. Alternatively, run `ACL SAVE` on a \
-                 replica that has the correct users, copy its users file to the others, and run \
-                 `ACL LOAD` there"
+                "Copy the correct users file to every replica, and run `ACL LOAD` on each. To keep \
+                 changes that were made with `ACL SETUSER`, first run `ACL SAVE` on that replica"
             }
             _ => return None,
         };

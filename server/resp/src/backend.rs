@@ -146,6 +146,20 @@ pub trait Backend: Clone + Send + Sync + 'static {
         Topology { accepts_writes: true, ..Topology::default() }
     }
 
+    /// Whether the cluster has other members, each of which has its own users.
+    fn has_peers(&self) -> bool {
+        false
+    }
+
+    /// Waits until no other member grants access that this replica has
+    /// [revoked](crate::users::Users::is_revoking).
+    ///
+    /// # Errors
+    /// If a member has other users or cannot be reached.
+    fn await_revocation(&self) -> impl Future<Output = Result<(), AdminError>> + Send {
+        async { Ok(()) }
+    }
+
     /// The status of this replica as JSON (`QUORATE STATUS`).
     fn status_json(&self) -> String;
 
@@ -354,6 +368,12 @@ pub enum AdminError {
          it"
     )]
     InProgress,
+    /// `ACL LOAD` has revoked access, but not everywhere. Holds the IDs of the other members.
+    #[error(
+        "ERR this replica has loaded its users, but these replicas may still grant the old access: \
+         {0}. Make sure that they are running and have the same users file, and run ACL LOAD again"
+    )]
+    NotRevoked(String),
     /// The replica rejected the command, or does not know its outcome.
     #[error("{code} {reason}")]
     Replica {

@@ -74,4 +74,6 @@ pub(crate) enum Deferred {
     Init(Grace),
     Activate(u32),
     Health,
+    /// `ACL LOAD`.
+    LoadUsers,
 }

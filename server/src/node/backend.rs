@@ -44,7 +44,7 @@ pub struct ReplicaBackend {
     on_follower: OnFollower,
     /// Client addresses of the initial members.
     members: Arc<[(NodeId, String)]>,
-    health: Arc<Health>,
+    pub(super) health: Arc<Health>,
     broker: Arc<Broker>,
     /// Whether the replica has finished replaying its log after startup.
     is_loaded: Arc<AtomicBool>,
@@ -187,6 +187,15 @@ impl ReplicaBackend {
         let current = current.map(|at| at.client.clone()).filter(|address| !address.is_empty());
         let initial = || self.members.iter().find(|(member, _)| *member == node);
         current.or_else(|| initial().map(|(_, address)| address.clone()))
+    }
+
+    pub(super) fn other_members(&self, status: &Status) -> Vec<NodeId> {
+        let mut members: Vec<NodeId> = match &status.configuration {
+            Some(known) => known.voters.iter().chain(&known.learners).map(|it| it.node).collect(),
+            None => self.members.iter().map(|(node, _)| *node).collect(),
+        };
+        members.retain(|node| *node != status.node);
+        members
     }
 
     fn can_serve(&self) -> bool {
@@ -433,17 +442,24 @@ impl Backend for ReplicaBackend {
     fn topology(&self) -> Topology {
         self.is_leader_wanted.store(true, Ordering::Relaxed);
         let status = self.handle.status();
-        let members: Vec<NodeId> = match &status.configuration {
-            Some(known) => known.voters.iter().chain(&known.learners).map(|it| it.node).collect(),
-            None => self.members.iter().map(|(node, _)| *node).collect(),
-        };
-        let others = members.into_iter().filter(|node| *node != status.node);
+        let others = self.other_members(&status).into_iter();
         Topology {
             others: others.filter_map(|node| self.client_address(&status, node)).collect(),
             leader: self.leader_address(&status),
             epoch: status.ballot.round,
             accepts_writes: self.accepts_writes(&status),
         }
+    }
+
+    fn has_peers(&self) -> bool {
+        !self.other_members(&self.handle.status()).is_empty()
+    }
+
+    async fn await_revocation(&self) -> Result<(), AdminError> {
+        self.await_users().await.map_err(|nodes| {
+            let nodes: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+            AdminError::NotRevoked(nodes.join(", "))
+        })
     }
 
     fn status_json(&self) -> String {

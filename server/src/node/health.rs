@@ -5,9 +5,9 @@ use super::certificates::CertificateHealth;
 use super::drift::Drift;
 use super::verdict::{Checks, connected_peer, other_voters};
 use parking_lot::Mutex;
+use quorate::Handle;
 use quorate::options::StorageBackend;
 use quorate::status::{Availability, Problem, Status};
-use quorate::{Handle, NodeId};
 use quorate_cli::hint::Hint;
 use quorate_cli::problem::{ServerInfo, ServerProblem, ServerStatus};
 use quorate_machine::Keyspace;
@@ -32,7 +32,7 @@ pub const SOUND: u32 = 1;
 /// Application tag bit: the server is connected to every voter.
 pub const CONNECTED: u32 = 2;
 /// The other bits of the tag are a digest of the server's users.
-const FLAGS: u32 = SOUND | CONNECTED;
+pub(super) const FLAGS: u32 = SOUND | CONNECTED;
 
 /// The things that a server monitors in addition to its replica. The default is empty.
 #[derive(Debug, Default)]
@@ -128,7 +128,7 @@ impl Health {
         self.lacks_durable_majority
             .store(is_gone && !has_sound_majority(&status), Ordering::Relaxed);
 
-        let tag = self.users_tag() | flags(&status, &problems);
+        let tag = super::users::tag(&self.checked.users) | flags(&status, &problems);
         // Only set the tag if it changed, because that wakes a quiescent replica.
         if status.app_tag != tag {
             self.replica.set_app_tag(tag);
@@ -152,24 +152,6 @@ impl Health {
             *ms += age.as_millis() as u64;
         }
         (status, age)
-    }
-
-    fn users_tag(&self) -> u32 {
-        self.checked.users.digest() & !FLAGS
-    }
-
-    /// Returns a peer whose users differ from this replica's. That matters because the most
-    /// permissive replica decides what a client can do to the cluster.
-    ///
-    /// A follower compares itself with the leader, and the leader with every follower. This way, a
-    /// replica whose users have just changed reports the mismatch immediately, before its new
-    /// digest has reached its peers.
-    pub(crate) fn peer_with_other_users(&self, status: &Status) -> Option<NodeId> {
-        let leader = status.leader?;
-        let mut peers = status.peers.iter().filter(|it| leader == status.node || leader == it.node);
-        // A tag of 0 means that the peer has not sent a digest yet.
-        let same = [0, self.users_tag()];
-        Some(peers.find(|peer| !peer.outdated && !same.contains(&(peer.app_tag & !FLAGS)))?.node)
     }
 
     /// Whether the log was removed or replaced since startup. If the directory can't be read, for

@@ -12,6 +12,7 @@ pub mod page;
 #[cfg(feature = "rdma")]
 mod rdma_clients;
 pub mod serve;
+mod users;
 pub mod verdict;
 
 use anyhow::anyhow;

@@ -272,7 +272,9 @@ fn backend(config: &Config, health: Arc<Health>, broker: Arc<Broker>) -> Replica
     let on_follower = config.client.on_follower;
     let members = config.members.iter();
     let members = members.map(|member| (NodeId(member.node), member.client.clone())).collect();
-    ReplicaBackend::new(health, on_follower, members, broker)
+    let backend = ReplicaBackend::new(health, on_follower, members, broker);
+    tokio::spawn(backend.clone().follow_users());
+    backend
 }
 
 /// Stops the replica, or gives up after `timeout`.

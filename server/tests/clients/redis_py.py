@@ -193,7 +193,11 @@ def users(r, address):
     user = r.acl_getuser("reader")
     assert "on" in user["flags"] and len(user["passwords"]) == 1, user
     assert len(r.acl_list()) == 2 and len(r.acl_users()) == 2 and len(r.acl_cat()) > 5
-    assert r.acl_deluser("reader") == 1
+    try:
+        r.acl_deluser("reader")
+        raise AssertionError("one replica of several revoked access")
+    except redis.exceptions.ResponseError as error:
+        assert "nothing was changed" in str(error), error
 
 
 def main(addresses):

@@ -268,13 +268,18 @@ impl Client {
                 let members = status.configuration.clone()?;
                 Some((address.to_owned(), status.clone(), members))
             });
-            match leader {
-                Some(leader) => return Ok(leader),
-                None => self.wait(|| {
-                    admin::access_problem(&polls)
-                        .unwrap_or_else(|| "no leader is responding; check `quorate status`".into())
-                })?,
+            if let Some(leader) = leader {
+                return Ok(leader);
             }
+            for admin::Poll { address, status } in &polls {
+                if let Err(error @ admin::AdminError::NoPermission(_)) = status {
+                    bail!("{address}: {error}");
+                }
+            }
+            self.wait(|| {
+                admin::access_problem(&polls)
+                    .unwrap_or_else(|| "no leader is responding; check `quorate status`".into())
+            })?;
         }
     }
 

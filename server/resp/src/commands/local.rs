@@ -13,7 +13,7 @@ use crate::commands::info;
 use crate::commands::quorate_command;
 use crate::commands::subscriptions;
 use crate::commands::{Local, Spec, lookup, sentinel, subcommands, table};
-use crate::next_action::NextAction;
+use crate::next_action::{Deferred, NextAction};
 use crate::session::RedisSession;
 use crate::users::{DEFAULT_USER, User};
 use crate::wire::errors::{ErrorText, NOT_AN_INTEGER, SYNTAX_ERROR, wrong_arity};
@@ -58,7 +58,12 @@ pub(crate) fn run<B: Backend>(
         Local::Acl if is(args.at(1), "whoami") => {
             writer.bulk(session.user().map_or("", User::name).as_bytes());
         }
-        Local::Acl => session.settings.users.run(args, super::exists, &mut writer),
+        Local::Acl if is(args.at(1), "load") => {
+            return Some(NextAction::Operate(Deferred::LoadUsers));
+        }
+        Local::Acl => {
+            session.settings.users.run(args, super::exists, backend.has_peers(), &mut writer);
+        }
         Local::Auth => return auth(session, args, &mut writer),
         Local::Hello => return hello(session, args, backend.topology().accepts_writes, out),
         Local::Client => return client::run(session, args, &mut writer),

@@ -182,19 +182,23 @@ pub fn exists(command: &str, subcommand: Option<&str>) -> bool {
                                  latency migrate module monitor object psync replconf replicaof \
                                  save shutdown slaveof swapdb sync";
 
-    // These check their subcommands when they run.
-    let checked_late = match command {
-        "memory" => "usage",
-        "xgroup" => "create createconsumer delconsumer destroy setid",
-        "xinfo" => "consumers groups stream",
-        _ => "",
-    };
+    let checked_late = late_subcommands(command);
     let has = |names: &str, name| names.split_whitespace().any(|known| known == name);
     let is_known = |name| {
         has(checked_late, name) || subcommands(command).iter().any(|(known, _)| *known == name)
     };
     has(ONLY_IN_REDIS, command)
         || lookup(command.as_bytes()).is_some() && subcommand.is_none_or(is_known)
+}
+
+/// The subcommands of a command that only checks them when it runs.
+fn late_subcommands(command: &str) -> &'static str {
+    match command {
+        "memory" => "usage",
+        "xgroup" => "create createconsumer delconsumer destroy setid",
+        "xinfo" => "consumers groups stream",
+        _ => "",
+    }
 }
 
 impl Spec {
@@ -417,16 +421,10 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
     };
     match known.iter().find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes())) {
         _ if known.is_empty() => Ok(spec),
+        // The handler rejects the request if a store setting is combined with other settings.
         Some((name, arity)) if accepts(*arity, args.len()) => Ok(match (spec.name, *name) {
-            ("client", "kill") => &CLIENT_KILL,
-            // The handler rejects the request if a store setting is combined with other settings.
             ("config", "set") if arguments::is_store_setting(args.at(2)) => &CONFIG_SET,
-            ("acl", "cat" | "help" | "whoami") => &ACL_ANY,
-            ("quorate", "health" | "help" | "read" | "slot" | "status") => &QUORATE_ANY,
-            ("script", "exists") => &SCRIPT_EXISTS,
-            ("script", "flush") => &SCRIPT_FLUSH,
-            ("script", "load") => &SCRIPT_LOAD,
-            _ => spec,
+            _ => of_subcommand(spec, name),
         }),
         Some((name, _)) => Err(wrong_arity(&format!("{}|{name}", spec.name))),
         None => {
@@ -435,6 +433,30 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
             Err(format!("ERR unknown subcommand '{word}'. Try {container} HELP.").into())
         }
     }
+}
+
+/// The row that applies to a subcommand of `spec`.
+fn of_subcommand(spec: &'static Spec, name: &str) -> &'static Spec {
+    match (spec.name, name) {
+        ("client", "kill") => &CLIENT_KILL,
+        ("acl", "cat" | "help" | "whoami") => &ACL_ANY,
+        ("quorate", "health" | "help" | "read" | "slot" | "status") => &QUORATE_ANY,
+        ("script", "exists") => &SCRIPT_EXISTS,
+        ("script", "flush") => &SCRIPT_FLUSH,
+        ("script", "load") => &SCRIPT_LOAD,
+        _ => spec,
+    }
+}
+
+/// Every call that ACL rules can tell apart from the others.
+pub(crate) fn calls() -> impl Iterator<Item = Call<'static>> {
+    table().iter().flat_map(|spec| {
+        let names = subcommands(spec.name).iter().map(|(name, _)| *name);
+        names.chain(late_subcommands(spec.name).split(' ')).map(move |name| {
+            let Spec { name: command, categories, .. } = *of_subcommand(spec, name);
+            Call { command, argument: name.as_bytes(), categories }
+        })
+    })
 }
 
 /// Maximum number of arguments of `COMMAND`.
@@ -544,7 +566,7 @@ const OPERATOR: Categories = ADMIN | DANGEROUS;
 static CLIENT_KILL: Spec = local("client|kill", -3, KILL_CATEGORIES, Local::Client);
 /// `CONFIG SET` of a setting in the replicated state.
 static CONFIG_SET: Spec = parsed("config|set", -4, OPERATOR, arguments::config_set);
-/// The `ACL` and `QUORATE` subcommands that every user may call.
+/// The `ACL` and `QUORATE` subcommands that are not reserved for operators.
 static ACL_ANY: Spec = local("acl", -2, SLOW, Local::Acl);
 static QUORATE_ANY: Spec = local("quorate", -2, SLOW, Local::Quorate);
 

@@ -92,6 +92,13 @@ pub(crate) async fn complete<B: Backend>(
             Ok(()) => return Writer::new(out, protocol).ok(),
             Err(error) => error,
         },
+        Deferred::LoadUsers => match session.settings.users.load(super::exists) {
+            Ok(()) => match backend.await_revocation().await {
+                Ok(()) => return Writer::new(out, protocol).ok(),
+                Err(error) => error,
+            },
+            Err(error) => AdminError::InvalidArgument(error.to_string()),
+        },
         Deferred::MaxBulkBytes(bytes) => match backend.set_max_bulk_bytes(bytes).await {
             Ok(()) => return Writer::new(out, protocol).ok(),
             Err(error) => error,

@@ -83,6 +83,7 @@ fn replies_later(local: Local, args: Args<'_>) -> bool {
         Local::Quorate => {
             ["backup", "health", "init", "members"].into_iter().any(|name| is(args.at(1), name))
         }
+        Local::Acl => is(args.at(1), "load"),
         Local::Config => crate::commands::config::sets_max_bulk_bytes(args),
         _ => false,
     }

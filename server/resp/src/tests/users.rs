@@ -218,6 +218,34 @@ async fn keys_and_single_commands_can_be_denied() {
 }
 
 #[tokio::test]
+async fn user_without_grants_can_only_set_up_a_connection() {
+    let server = Server::new(
+        "user none on >a ~* &* -@all\nuser reader on >a ~* +get\n\
+         user monitor on >a +info\nuser ops on >a +@admin",
+    );
+    let is_allowed = async |user: &str, command: &str| {
+        let mut client = server.connect();
+        client.send(format!("AUTH {user} a\r\n{command}\r\nQUIT\r\n").as_bytes()).await;
+        let replies = client.read_to_end().await;
+        assert!(replies.starts_with(b"+OK\r\n"));
+        !replies.starts_with(b"+OK\r\n-NOPERM")
+    };
+    for (commands, allowed) in [
+        ("PING,HELLO 3,SELECT 1,CLIENT SETNAME a,READONLY,ACL WHOAMI", "none reader monitor ops"),
+        ("MULTI,TIME,ROLE,SENTINEL MASTERS,CLIENT LIST,QUORATE SLOT", "reader monitor ops"),
+        ("QUORATE STATUS,QUORATE HEALTH", "monitor ops"),
+        ("INFO", "monitor"),
+    ] {
+        for command in commands.split(',') {
+            for user in ["none", "reader", "monitor", "ops"] {
+                let expected = allowed.contains(user);
+                assert_eq!(is_allowed(user, command).await, expected, "{user}: {command}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_further_password_ends_no_login() {
     let server = Server::new(FILE);
     let (mut ops, mut app) = (server.connect(), server.connect());

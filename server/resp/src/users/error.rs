@@ -33,6 +33,11 @@ pub enum UsersError {
     Duplicate { place: String },
     #[error("no users file is configured. Set `users` under [client] and restart the replica")]
     NoFile,
+    #[error(
+        "this would revoke access on this replica only, so nothing was changed. Make the change in \
+         every replica's users file (`users` under [client]), and then run ACL LOAD"
+    )]
+    OnlyHere,
     #[error("a username cannot be empty or contain spaces or any of > < # !")]
     InvalidName,
     #[error("invalid ACL rule '{shown}…': {error}")]

@@ -1,8 +1,7 @@
 //! The client port's users, with the same rules and file format as Redis' `ACL` commands.
 //!
 //! A user has passwords, and permissions for commands, keys and channels. As in Redis, each replica
-//! has its own list of users, so you have to distribute the file or send each change to every
-//! replica. `quorate status` reports replicas whose users differ.
+//! has its own list of users. `quorate status` reports replicas whose users differ.
 //!
 //! Unsupported rules, such as selectors, are rejected with an error, because ignoring them would
 //! grant more access than intended.
@@ -12,6 +11,14 @@
 //! A replica must be able to authenticate clients without a quorum, because that is exactly when an
 //! operator needs `quorate status`. It also keeps password hashes out of the log and out of
 //! backups, and lets you distribute the users file together with the configuration.
+//!
+//! # Revoking access
+//!
+//! Unlike in Redis, every replica takes writes, so access that only one of them has revoked is not
+//! revoked at all. With peers, `ACL SETUSER` and `ACL DELUSER` therefore refuse to take access
+//! away. That is left to the users file, which also survives a restart. If loading it revokes
+//! anything, the revocation is *pending* until all peers have the same users, and `ACL LOAD` fails
+//! if that doesn't happen.
 
 mod error;
 pub(crate) mod permissions;
@@ -31,7 +38,7 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 /// The categories of `CLIENT KILL`.
 pub(crate) const KILL_CATEGORIES: Categories = ADMIN | DANGEROUS | SLOW;
@@ -131,11 +138,23 @@ impl User {
     }
 
     /// Whether a client can log in as this user with no password or an empty one. Permissions are
-    /// irrelevant here, because even a user with `-@all` can read the status and hold connections
-    /// open.
+    /// irrelevant here, because even a user with `-@all` can hold connections open.
     fn is_open(&self) -> bool {
         let empty: PasswordHash = Sha256::digest("").into();
         self.is_enabled && (self.needs_no_password || self.passwords.contains(&empty))
+    }
+
+    /// Whether this user still has all the access that it had as `earlier`.
+    fn includes(&self, earlier: &Self) -> bool {
+        let has_logins = self.needs_no_password
+            || !earlier.needs_no_password
+                && earlier.passwords.iter().all(|it| self.passwords.contains(it));
+        !earlier.has_access()
+            || self.is_enabled && has_logins && self.permissions.include(&earlier.permissions)
+    }
+
+    fn has_access(&self) -> bool {
+        self.is_enabled && (self.needs_no_password || !self.passwords.is_empty())
     }
 
     /// Whether this user may close other users' connections.
@@ -164,16 +183,22 @@ impl User {
     }
 }
 
+type UsersByName = BTreeMap<String, Arc<User>>;
+
 /// The users of one replica.
 #[derive(Debug)]
 pub struct Users {
     file: Option<PathBuf>,
-    users: RwLock<BTreeMap<String, Arc<User>>>,
+    users: RwLock<UsersByName>,
     /// Incremented on every change, which makes connections look up their user again.
     version: AtomicU64,
     /// Whether untrusted clients can reach the port. If so, every enabled user must have a
     /// password.
     is_exposed: bool,
+    /// The digest of the file's users when it was last loaded or saved.
+    file_digest: AtomicU32,
+    /// Only changes while `users` is locked.
+    is_revoking: AtomicBool,
 }
 
 impl Default for Users {
@@ -185,6 +210,8 @@ impl Default for Users {
             users: RwLock::new(BTreeMap::from([(DEFAULT_USER.to_owned(), default)])),
             version: AtomicU64::new(0),
             is_exposed: false,
+            file_digest: AtomicU32::new(0),
+            is_revoking: AtomicBool::new(false),
         }
     }
 }
@@ -196,7 +223,8 @@ impl Users {
     /// # Errors
     /// Fails if the file is unreadable or invalid. The error includes the file name and line.
     pub fn open(file: &Path, exists: CommandExists) -> Result<Self, UsersError> {
-        let users = Self { file: Some(file.to_owned()), ..Self::default() };
+        let users =
+            Self { file: Some(file.to_owned()), users: RwLock::default(), ..Self::default() };
         users.load(exists)?;
         Ok(users)
     }
@@ -219,7 +247,51 @@ impl Users {
         Ok(())
     }
 
-    fn load(&self, exists: CommandExists) -> Result<(), UsersError> {
+    /// `ACL LOAD`.
+    pub(crate) fn load(&self, exists: CommandExists) -> Result<(), UsersError> {
+        self.parse_file(exists).map(|users| self.replace(users))
+    }
+
+    /// Loads the file if it has changed, and if `is_wanted` accepts the [digest](Self::digest) of
+    /// its users. Returns whether it did.
+    pub fn load_if(&self, exists: CommandExists, is_wanted: impl FnOnce(u32) -> bool) -> bool {
+        let Ok(users) = self.parse_file(exists) else { return false };
+        let digest = digest(&users);
+        let is_due = digest != self.file_digest.load(Ordering::Relaxed) && is_wanted(digest);
+        if is_due {
+            self.replace(users);
+        }
+        is_due
+    }
+
+    fn replace(&self, users: UsersByName) {
+        self.change(|current| {
+            let is_kept = |earlier: &Arc<User>| match users.get(&earlier.name) {
+                Some(user) => user == earlier || user.includes(earlier),
+                None => !earlier.has_access(),
+            };
+            self.is_revoking.fetch_or(!current.values().all(is_kept), Ordering::Relaxed);
+            self.file_digest.store(digest(&users), Ordering::Relaxed);
+            *current = users;
+        });
+    }
+
+    /// Whether loading the file has revoked access that a peer may still grant.
+    #[must_use]
+    pub fn is_revoking(&self) -> bool {
+        self.is_revoking.load(Ordering::Relaxed)
+    }
+
+    /// Ends a pending revocation if `is_everywhere` accepts the [digest](Self::digest) of the
+    /// users.
+    pub fn confirm_revocation(&self, is_everywhere: impl FnOnce(u32) -> bool) {
+        let users = self.read();
+        if self.is_revoking() && is_everywhere(digest(&users)) {
+            self.is_revoking.store(false, Ordering::Relaxed);
+        }
+    }
+
+    fn parse_file(&self, exists: CommandExists) -> Result<UsersByName, UsersError> {
         let file = self.file()?;
         let name = file.display();
         let text = std::fs::read_to_string(file)
@@ -257,20 +329,18 @@ impl Users {
                 return Err(UsersError::Duplicate { place });
             }
         }
-
-        self.change(|current| *current = users);
-        Ok(())
+        Ok(users)
     }
 
     fn file(&self) -> Result<&Path, UsersError> {
         self.file.as_deref().ok_or(UsersError::NoFile)
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<User>>> {
+    fn read(&self) -> RwLockReadGuard<'_, UsersByName> {
         self.users.read()
     }
 
-    fn change<R>(&self, change: impl FnOnce(&mut BTreeMap<String, Arc<User>>) -> R) -> R {
+    fn change<R>(&self, change: impl FnOnce(&mut UsersByName) -> R) -> R {
         let result = change(&mut self.users.write());
         self.version.fetch_add(1, Ordering::Release);
         result
@@ -330,17 +400,17 @@ impl Users {
     /// has it can test password guesses against it.
     #[must_use]
     pub fn digest(&self) -> u32 {
-        let mut digest = Sha256::new();
-        for user in self.read().values() {
-            let mut user = User::clone(user);
-            user.passwords.sort_unstable();
-            digest.update(user.line() + "\n");
-        }
-        digest.finalize().iter().take(4).fold(0, |word, byte| word << 8 | u32::from(*byte))
+        digest(&self.read())
     }
 
-    /// Executes a subcommand of `ACL`, except `WHOAMI`.
-    pub(crate) fn run(&self, args: Args<'_>, exists: CommandExists, writer: &mut Writer<'_>) {
+    /// Executes a subcommand of `ACL`, except `LOAD` and `WHOAMI`.
+    pub(crate) fn run(
+        &self,
+        args: Args<'_>,
+        exists: CommandExists,
+        has_peers: bool,
+        writer: &mut Writer<'_>,
+    ) {
         let word = |index| String::from_utf8_lossy(args.at(index)).into_owned();
         let result = match word(1).to_ascii_lowercase().as_str() {
             "cat" if args.len() > 2 => return write_category(&word(2), writer),
@@ -348,10 +418,10 @@ impl Users {
             "getuser" => return self.show(&word(2), writer),
             "list" => return write_list(self.read().values().map(|user| user.line()), writer),
             "users" => return write_list(self.read().keys().cloned(), writer),
+            "deluser" if has_peers => Err(UsersError::OnlyHere),
             "deluser" => return self.delete(args.from(2), writer),
-            "load" => self.load(exists),
             "save" => self.save(),
-            _ => self.set(&word(2), args.from(3), exists),
+            _ => self.set(&word(2), args.from(3), exists, has_peers),
         };
         match result {
             Ok(()) => writer.ok(),
@@ -377,7 +447,13 @@ impl Users {
         writer.array(0);
     }
 
-    fn set(&self, name: &str, rules: Args<'_>, exists: CommandExists) -> Result<(), UsersError> {
+    fn set(
+        &self,
+        name: &str,
+        rules: Args<'_>,
+        exists: CommandExists,
+        has_peers: bool,
+    ) -> Result<(), UsersError> {
         // The audit log would not show such a name.
         let is_hidden = crate::audit::may_hold_password(name.as_bytes());
         if name.is_empty() || is_hidden || name.contains(char::is_whitespace) {
@@ -393,6 +469,9 @@ impl Users {
                     .map_err(|error| UsersError::Rule { shown: shown.into(), error })?;
             }
             self.check_exposure(&user)?;
+            if has_peers && users.get(name).is_some_and(|earlier| !user.includes(earlier)) {
+                return Err(UsersError::OnlyHere);
+            }
             users.insert(name.to_owned(), Arc::new(user));
             Ok(())
         })
@@ -411,13 +490,26 @@ impl Users {
 
     fn save(&self) -> Result<(), UsersError> {
         let file = self.file()?;
-        let text: String = self.read().values().map(|user| user.line() + "\n").collect();
+        let users = self.read().clone();
+        let text: String = users.values().map(|user| user.line() + "\n").collect();
         let written = files::create(file).and_then(|mut unfinished| {
             unfinished.write_all(text.as_bytes())?;
             files::finish(file, &unfinished)
         });
-        written.map_err(|error| UsersError::Write { file: file.into(), error })
+        written.map_err(|error| UsersError::Write { file: file.into(), error })?;
+        self.file_digest.store(digest(&users), Ordering::Relaxed);
+        Ok(())
     }
+}
+
+fn digest(users: &UsersByName) -> u32 {
+    let mut digest = Sha256::new();
+    for user in users.values() {
+        let mut user = User::clone(user);
+        user.passwords.sort_unstable();
+        digest.update(user.line() + "\n");
+    }
+    digest.finalize().iter().take(4).fold(0, |word, byte| word << 8 | u32::from(*byte))
 }
 
 /// `ACL CAT name`: the commands of a category.
@@ -438,6 +530,40 @@ fn write_list(items: impl ExactSizeIterator<Item = String>, writer: &mut Writer<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn revocations_are_told_from_grants() {
+        let user = |rules: &str| {
+            let mut user = User::new("app");
+            for rule in "on >a ~a:* &a +@read +@admin -keys".split(' ').chain(rules.split(' ')) {
+                user.apply(rule, crate::commands::exists).expect("a valid rule");
+            }
+            user
+        };
+        let earlier = user("on");
+        for grant in [">b", "nopass", "~b", "~*", "&b", "+keys", "+@all", "-set", "<b", "<a >a"] {
+            assert!(user(grant).includes(&earlier), "{grant}");
+        }
+        for revocation in [
+            "off",
+            "<a >b",
+            "reset",
+            "resetkeys ~b",
+            "resetchannels",
+            "-get",
+            "-@hash",
+            "-ping",
+            "-multi",
+            "-config|set",
+            "-client|kill",
+            "-xinfo|groups",
+            "-quorate|status",
+        ] {
+            assert!(!user(revocation).includes(&earlier), "{revocation}");
+        }
+        assert!(!user("nopass >a").includes(&user("nopass")));
+        assert!(user("reset").includes(&user("off")));
+    }
 
     #[test]
     fn the_digest_that_peers_compare_is_the_recorded_one() {

@@ -8,13 +8,45 @@
 use super::RuleError;
 use crate::pubsub::Kind;
 use crate::wire::errors::ErrorText;
-use quorate_store::category::{self, ADMIN, Categories, PUBSUB, READ, SCRIPTING, WRITE};
+use crate::wire::keyword::is;
+use quorate_store::category::{
+    self, ADMIN, Categories, DANGEROUS, PUBSUB, READ, SCRIPTING, SLOW, WRITE,
+};
 use quorate_store::glob;
 
-/// Commands in these categories are denied unless a rule allows them. All other commands only
-/// affect their own connection or show nothing secret, so they are allowed unless a rule denies
-/// them.
+/// Commands in these categories are always denied unless a rule allows them.
 const GUARDED: Categories = READ | WRITE | PUBSUB | SCRIPTING | ADMIN;
+
+const INFO: Call<'_> = Call { command: "info", argument: b"", categories: DANGEROUS | SLOW };
+
+/// Who may make a call that none of their rules mentions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fallback {
+    /// The call sets up the connection. Client libraries send these without being asked.
+    Everybody,
+    /// The call is only of use together with others, as `MULTI` and `SENTINEL` are.
+    AnyGrant,
+    /// The call shows the cluster's status, which goes with `INFO` or with administering it.
+    Monitors,
+    Nobody,
+}
+
+impl Fallback {
+    fn of(Call { command, argument, categories }: Call<'_>) -> Self {
+        let has = |subcommand| is(argument, subcommand);
+        match command {
+            _ if categories & GUARDED != 0 => Self::Nobody,
+            "info" => Self::Nobody,
+            "quorate" if has("status") || has("health") => Self::Monitors,
+            "quorate" if has("read") => Self::Everybody,
+            "acl" if has("whoami") => Self::Everybody,
+            "client" if !has("list") => Self::Everybody,
+            "auth" | "command" | "echo" | "hello" | "ping" | "quit" | "readonly" | "readwrite"
+            | "reset" | "select" => Self::Everybody,
+            _ => Self::AnyGrant,
+        }
+    }
+}
 
 /// What a `+` or `-` rule applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,9 +69,7 @@ pub(crate) struct Call<'a> {
 impl Selector {
     fn covers(&self, Call { command, argument, categories }: Call<'_>) -> bool {
         match self {
-            // Otherwise `-@all +get` would deny `PING`, `SELECT` and `INFO`, which most client
-            // libraries need in order to connect.
-            Self::All => categories & GUARDED != 0,
+            Self::All => true,
             Self::Category(category) => categories & category != 0,
             Self::Command(name, subcommand) => {
                 let is_named = |it: &String| argument.eq_ignore_ascii_case(it.as_bytes());
@@ -77,6 +107,11 @@ impl Patterns {
 
     fn has_all(&self) -> bool {
         self.0.first().is_some_and(|pattern| pattern == "*")
+    }
+
+    /// Errs on the side of `false`, because it only compares the patterns' text.
+    fn include(&self, other: &Self) -> bool {
+        self.has_all() || other.0.iter().all(|pattern| self.0.contains(pattern))
     }
 
     fn matches(&self, name: &[u8]) -> bool {
@@ -134,18 +169,40 @@ impl Permissions {
             Selector::Command(command.into(), subcommand.map(Into::into))
         };
 
-        // `-@all` doesn't cover commands that every user may call, such as `INFO`, so explicit
-        // denials must survive it.
+        // `-@all` doesn't cover connection setup, so explicit denials must survive it.
         self.rules.retain(|(was_allowed, earlier)| match selector {
             Selector::All => !allows && !was_allowed,
             _ => *earlier != selector,
         });
-        // There is no need to store `-@all`, because a guarded command with no matching rule is
-        // denied anyway.
+        // There is no need to store `-@all`, because it is what every user starts with.
         if allows || selector != Selector::All {
             self.rules.push((allows, selector));
         }
         Ok(())
+    }
+
+    fn allows(&self, call: Call<'_>) -> bool {
+        // A subcommand has a name such as `config|set`.
+        let end = call.command.bytes().position(|byte| byte == b'|');
+        let call = Call { command: end.map_or(call.command, |end| &call.command[..end]), ..call };
+        if let Some((allows, _)) = self.rules.iter().rfind(|(_, it)| it.covers(call)) {
+            return *allows;
+        }
+        match Fallback::of(call) {
+            Fallback::Everybody => true,
+            Fallback::AnyGrant => self.rules.iter().any(|(allows, _)| *allows),
+            Fallback::Monitors => {
+                self.allows(INFO) || self.allows(Call { categories: ADMIN, ..call })
+            }
+            Fallback::Nobody => false,
+        }
+    }
+
+    /// Whether these permissions allow everything that `other` does.
+    pub(super) fn include(&self, other: &Self) -> bool {
+        self.keys.include(&other.keys)
+            && self.channels.include(&other.channels)
+            && crate::commands::calls().all(|call| self.allows(call) || !other.allows(call))
     }
 
     /// Checks the permission to call a command, without looking at its keys.
@@ -153,11 +210,7 @@ impl Permissions {
     /// # Errors
     /// Returns the same error reply as Redis.
     pub(crate) fn check_call(&self, user: &str, call: Call<'_>) -> Result<(), ErrorText> {
-        // A subcommand has a name such as `config|set`.
-        let end = call.command.bytes().position(|byte| byte == b'|');
-        let command = end.map_or(call.command, |end| &call.command[..end]);
-        let rule = self.rules.iter().rfind(|(_, it)| it.covers(Call { command, ..call }));
-        if !rule.map_or(call.categories & GUARDED == 0, |(allows, _)| *allows) {
+        if !self.allows(call) {
             let command = call.command;
             let text = format!("User {user} has no permissions to run the '{command}' command");
             return Err(format!("NOPERM {text}").into());
