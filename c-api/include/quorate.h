@@ -265,6 +265,12 @@ typedef struct {
     // quorate_restore() or quorate_recover(). The old cluster may have executed commands that this
     // state lacks, so if you hand out unique numbers, skip any that it may have used.
     int (*enter_new_cluster)(void *state, const quorate_context *context);
+    // Recommended: the name that data directories, backups and peers know this application by. A
+    // program with another name cannot use them, so you can never change it.
+    const char *application_name;
+    // Optional: the name of the state's type, which quorate.hpp fills in. It identifies an
+    // application without `application_name`, and may change with `newest_version`.
+    const char *type_name;
 } quorate_machine;
 
 #ifdef __cplusplus

@@ -5,11 +5,14 @@
 #ifndef QUORATE_HPP
 #define QUORATE_HPP
 
+#include <cstdlib>
+#include <cxxabi.h>
 #include <functional>
 #include <memory>
 #include <stdexcept>
 #include <string>
 #include <string_view>
+#include <typeinfo>
 
 #include "quorate.h"
 
@@ -51,6 +54,8 @@ public:
     virtual ~StateMachine() = default;
     virtual std::string apply(const Context &, std::string_view command) = 0;
     virtual std::string query(const Context &, std::string_view query) const = 0;
+    // By default the application is known by the name of your class, if RTTI is enabled.
+    virtual const char *application_name() const noexcept { return nullptr; }
     virtual uint32_t oldest_version() const noexcept { return 1; }
     virtual uint32_t newest_version() const noexcept { return 1; }
     virtual uint64_t next_deadline_ms() const noexcept { return 0; }
@@ -136,9 +141,19 @@ int execute(void *state, const Context *at, const void *data, size_t size, quora
     });
 }
 
-template <class Machine> quorate_machine table(Machine &machine) {
-    quorate_machine table{};
-    table.size = sizeof table;
+// A table, and the string that it points to.
+struct Table : quorate_machine {
+    std::unique_ptr<char, void (*)(void *)> demangled{nullptr, std::free};
+};
+
+template <class Machine> Table table(Machine &machine) {
+    Table table{};
+#ifdef __cpp_rtti
+    table.demangled.reset(abi::__cxa_demangle(typeid(machine).name(), nullptr, nullptr, nullptr));
+#endif
+    table.type_name = table.demangled.get();
+    table.application_name = machine.application_name();
+    table.size = sizeof(quorate_machine);
     table.state = &machine;
     using Frozen = decltype(machine.freeze());
     table.freeze = [](void *state, void **frozen) {
@@ -157,7 +172,7 @@ template <class Machine> quorate_machine table(Machine &machine) {
 }
 
 // `scratch` must outlive the table.
-inline quorate_machine disk_table(OnDisk &machine, const std::string &scratch) {
+inline Table disk_table(OnDisk &machine, const std::string &scratch) {
     auto table = detail::table(machine);
     table.scratch_directory = scratch.c_str();
     table.commit = [](void *state, const void *position, size_t size) {

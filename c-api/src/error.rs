@@ -140,6 +140,9 @@ impl From<StartError> for Error {
             | StartError::Node(quorate::errors::NodeError::Options(error)) => {
                 Self::invalid(error.message)
             }
+            StartError::Node(quorate::errors::NodeError::Application(error)) => {
+                Self::invalid(error.to_string())
+            }
             StartError::Node(quorate::errors::NodeError::UnsupportedVersion(error)) => {
                 Self::new(Code::QUORATE_VERSION, error.to_string())
             }

@@ -15,9 +15,13 @@ use parking_lot::Mutex;
 use quorate::durable::{
     Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
 };
-use quorate::{Builder, BytesMut, CheckpointView, StateMachine};
+use quorate::{
+    AnyStateMachine, ApplicationIdentity, Builder, BytesMut, CheckpointView, MachineKind,
+    StateMachine,
+};
 use std::ffi::{c_char, c_int, c_void};
 use std::io::{self, Read, Write};
+use std::mem::{MaybeUninit, offset_of};
 use std::ops::RangeInclusive;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, mpsc};
@@ -175,9 +179,48 @@ pub struct Machine {
     /// state lacks, so if you hand out unique numbers, skip any that it may have used.
     pub enter_new_cluster:
         Option<unsafe extern "C" fn(state: *mut c_void, context: &Context) -> c_int>,
+
+    /// Recommended: the name that data directories, backups and peers know this application by. A
+    /// program with another name cannot use them, so you can never change it.
+    pub application_name: *const c_char,
+    /// Optional: the name of the state's type, which quorate.hpp fills in. It identifies an
+    /// application without `application_name`, and may change with `newest_version`.
+    pub type_name: *const c_char,
 }
 
 impl Machine {
+    /// Copies a table. The optional fields at its end may be missing.
+    ///
+    /// # Safety
+    /// `machine` is NULL, or points to a table that is as long as its `size` says.
+    unsafe fn read(machine: *const Self) -> Result<Self> {
+        // SAFETY: the table begins with its size in every version of the header.
+        let size = *required(unsafe { machine.cast::<usize>().as_ref() }, "machine")?;
+        if ![offset_of!(Self, application_name), size_of::<Self>()].contains(&size) {
+            return Err(Error::invalid(
+                "the state machine's `size` field is wrong: set it to sizeof(quorate_machine), and \
+                 compile with the header that matches this library version",
+            ));
+        }
+        let mut table = MaybeUninit::<Self>::zeroed();
+        // SAFETY: both tables have at least `size` bytes, and zero is valid for every field.
+        unsafe {
+            table.as_mut_ptr().cast::<u8>().copy_from_nonoverlapping(machine.cast(), size);
+            Ok(table.assume_init())
+        }
+    }
+
+    /// # Safety
+    /// The names are strings or NULL.
+    unsafe fn identity(&self, kind: MachineKind) -> Result<ApplicationIdentity> {
+        // SAFETY: the caller has the same obligation.
+        let text = |it: *const c_char, name| (!it.is_null()).then(|| unsafe { string(it, name) });
+        let name = text(self.application_name, "application_name").transpose()?;
+        let type_name = text(self.type_name, "type_name").transpose()?.unwrap_or_default();
+        let name = name.filter(|name| !name.is_empty());
+        Ok(ApplicationIdentity::new(kind, name, type_name, self.newest_version.max(1)))
+    }
+
     /// Returns whether the state is on disk. Fails if a callback is missing or would be ignored.
     fn check(&self) -> Result<bool> {
         let in_memory = self.save.is_some() || self.restore.is_some();
@@ -242,7 +285,7 @@ pub(crate) unsafe fn start(
 }
 
 pub(crate) enum Loaded {
-    InMemory(InMemory),
+    InMemory(Identified),
     OnDisk(Durable),
 }
 
@@ -251,21 +294,17 @@ pub(crate) enum Loaded {
 /// # Safety
 /// As for [`start`].
 pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> Result<Loaded> {
-    // SAFETY: the table begins with its size in every version of the header.
-    let size = required(unsafe { machine.cast::<usize>().as_ref() }, "machine")?;
-    if *size != size_of::<Machine>() {
-        return Err(Error::invalid(
-            "the state machine's `size` field is wrong: set it to sizeof(quorate_machine), and \
-             compile with the header that matches this library version",
-        ));
-    }
-    // SAFETY: the pointer is not NULL, and the table has our size.
-    let table = unsafe { *machine };
+    // SAFETY: the caller has the same obligation.
+    let table = unsafe { Machine::read(machine) }?;
+    let is_on_disk = table.check()?;
+    let kind = if is_on_disk { MachineKind::DurableC } else { MachineKind::C };
+    // SAFETY: the table's names are strings or NULL.
+    let identity = unsafe { table.identity(kind) }?;
     let progress = Arc::default();
     let callbacks =
         Arc::new(Callbacks { table, installing: Mutex::new(()), progress, _in_use: in_use });
-    if !table.check()? {
-        return Ok(Loaded::InMemory(InMemory { callbacks }));
+    if !is_on_disk {
+        return Ok(Loaded::InMemory(Identified { machine: InMemory { callbacks }, identity }));
     }
     // SAFETY: the field is a string or NULL.
     let scratch = unsafe { string(table.scratch_directory, "scratch_directory") }?;
@@ -273,7 +312,28 @@ pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> 
         Error::file(&format!("cannot create the `scratch_directory` {scratch}"), error)
     })?;
     let progress = Arc::clone(&callbacks.progress);
-    Ok(Loaded::OnDisk(Durable::new(OnDisk { callbacks, scratch }).with_progress(progress)))
+    let machine = Durable::new(OnDisk { callbacks, scratch });
+    Ok(Loaded::OnDisk(machine.with_progress(progress).with_identity(identity)))
+}
+
+/// A state machine that is known by its table's names, and not by our Rust type.
+pub(crate) struct Identified {
+    machine: InMemory,
+    identity: ApplicationIdentity,
+}
+
+impl AnyStateMachine for Identified {
+    fn methods(&self) -> &dyn StateMachine {
+        &self.machine
+    }
+
+    fn methods_mut(&mut self) -> &mut dyn StateMachine {
+        &mut self.machine
+    }
+
+    fn identity(&self) -> ApplicationIdentity {
+        self.identity.clone()
+    }
 }
 
 /// A validated callback table. Everything that can call into it holds a reference.
@@ -370,7 +430,7 @@ macro_rules! shared_methods {
     };
 }
 
-pub(crate) struct InMemory {
+struct InMemory {
     callbacks: Arc<Callbacks>,
 }
 

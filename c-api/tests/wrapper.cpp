@@ -19,6 +19,27 @@ struct Text : quorate::InMemory {
     void restore(quorate_reader *input, uint32_t) override { text = quorate::read(input, 100); }
 };
 
+struct Diary : Text {};
+
+struct Renamed : Text {
+    const char *application_name() const noexcept override { return "Text"; }
+};
+
+static void only_the_same_application_opens_the_directory() {
+    quorate::Options options(1);
+    options.add_member(1, "127.0.0.1:0").set("directory", "text");
+    try {
+        Diary machine;
+        quorate::Replica replica(options, machine);
+        assert(false);
+    } catch (const quorate::Error &error) {
+        std::string text = error.what();
+        assert(text.find("`Text`") != std::string::npos && text.find("`Diary`") != std::string::npos);
+    }
+    Renamed machine;
+    quorate::Replica replica(options, machine);
+}
+
 int main() {
     // The second run restores the checkpoint that the backup has caused.
     for (std::string_view expected : {"a", "aa"}) {
@@ -43,4 +64,5 @@ int main() {
         quorate::check(quorate_backup(queue, "text.backup", 0));
         quorate::reply(queue.wait());
     }
+    only_the_same_application_opens_the_directory();
 }

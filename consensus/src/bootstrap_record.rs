@@ -2,7 +2,10 @@
 //! its storage incarnation (a random number that identifies its disk). Every member stores the
 //! record before it takes part in the protocol.
 
-use crate::{Ballot, Configuration, Configurations, Incarnation, Member, NodeId, Slot};
+use crate::{
+    Ballot, Configuration, Configurations, Incarnation, Member, NodeId, PROTOCOL_FIRST,
+    PROTOCOL_NAMED_DATA, PROTOCOL_NEWEST, Slot,
+};
 use alloc::vec::Vec;
 use bytes::{Buf, BufMut, Bytes};
 
@@ -64,28 +67,45 @@ pub struct Origin {
     pub application_version: u32,
 }
 
-/// The flags in the version field of a record.
-const RECOVERED: u16 = 1;
-const RESTORED: u16 = 2;
+/// The flags in the first byte of a record.
+const RECOVERED: u8 = 1;
+const RESTORED: u8 = 2;
+
+/// The newest format. Formats 1 and 2 have a zero in its place, and only differ in their length.
+const FORMAT: u8 = 3;
+const FORMAT_UNNUMBERED: u8 = 0;
 
 impl BootstrapRecord {
-    /// Little endian:
+    /// Uses the oldest format that can hold the record, so that every release that supports the
+    /// cluster's first versions can read it. Little endian:
     ///
     /// ```text
-    /// 1 + flags u16 (1: recovered, 2: restored), count u16, cluster u64, application version u32
+    /// 1 + flags u8 (1: recovered, 2: restored), format u8 (3, or 0 for formats 1 and 2)
+    /// count u16, cluster u64
+    /// application version u32               (from format 2)
+    /// protocol version u16                  (from format 3)
     /// lost cluster u64, certain u64, last u64, round u64, node u16    (only if recovered)
     /// slot u64, digest u64, protocol u16    (only if restored)
     /// node u16, incarnation u64             for each voter
     /// ```
     #[must_use]
     pub fn encode(&self) -> Bytes {
+        let Configuration { protocol, application_version, is_unversioned, .. } =
+            self.configuration;
+        let has_protocol = protocol >= PROTOCOL_NAMED_DATA;
         let mut out = Vec::with_capacity(20 + 10 * self.configuration.voters.len());
         let flags =
             self.recovered_from.map_or(0, |_| RECOVERED) | self.origin.map_or(0, |_| RESTORED);
-        out.put_u16_le(1 + flags);
+        out.put_u8(1 + flags);
+        out.put_u8(if has_protocol { FORMAT } else { FORMAT_UNNUMBERED });
         out.put_u16_le(self.configuration.voters.len() as u16);
         out.put_u64_le(self.cluster);
-        out.put_u32_le(self.configuration.application_version);
+        if !is_unversioned {
+            out.put_u32_le(application_version);
+        }
+        if has_protocol {
+            out.put_u16_le(protocol);
+        }
         if let Some(lost) = self.recovered_from {
             for word in [lost.cluster, lost.certain.0, lost.last.0, lost.ballot_min.round] {
                 out.put_u64_le(word);
@@ -110,11 +130,23 @@ impl BootstrapRecord {
         if bytes.len() < 16 {
             return None;
         }
-        let flags =
-            bytes.get_u16_le().checked_sub(1).filter(|flags| *flags <= RECOVERED | RESTORED)?;
+        let flags = bytes.get_u8().checked_sub(1).filter(|flags| *flags <= RECOVERED | RESTORED)?;
+        let format = bytes.get_u8();
         let count = usize::from(bytes.get_u16_le());
         let cluster = bytes.get_u64_le();
-        let application_version = bytes.get_u32_le();
+
+        let optional_bytes =
+            34 * usize::from(flags & RECOVERED != 0) + 18 * usize::from(flags & RESTORED != 0);
+        let is_unversioned =
+            format == FORMAT_UNNUMBERED && bytes.len() == optional_bytes + count * 10;
+        let application_version = if is_unversioned { 1 } else { bytes.get_u32_le() };
+        let is_known = |protocol: &u16| (PROTOCOL_NAMED_DATA..=PROTOCOL_NEWEST).contains(protocol);
+        let protocol = match format {
+            FORMAT_UNNUMBERED => PROTOCOL_FIRST,
+            FORMAT => bytes.try_get_u16_le().ok().filter(is_known)?,
+            _ => return None,
+        };
+
         let recovered_from = match flags & RECOVERED {
             0 => None,
             _ => Some(LostCluster {
@@ -149,7 +181,9 @@ impl BootstrapRecord {
         (is_sorted && voters[0].node != NodeId(0)).then(|| Self {
             cluster,
             configuration: Configuration {
+                protocol,
                 application_version,
+                is_unversioned,
                 ..Configuration::of_voters(1, voters)
             },
             recovered_from,
@@ -167,7 +201,7 @@ impl BootstrapRecord {
     #[must_use]
     pub fn beginning(&self) -> (Slot, Configurations) {
         let mut first = self.configuration.clone();
-        first.protocol = self.origin.map_or(first.protocol, |origin| origin.protocol);
+        first.protocol = first.protocol.max(self.origin.map_or(0, |origin| origin.protocol));
         (self.origin.map_or(Slot::ZERO, |origin| origin.slot), Configurations::new(first))
     }
 }
@@ -178,23 +212,34 @@ mod tests {
     use crate::configuration::tests::of;
 
     #[test]
-    fn encoding_round_trip_and_truncation() {
-        let backup = Some(Origin { slot: Slot(9), digest: 8, protocol: 2, application_version: 6 });
-        let configuration = Configuration { application_version: 6, ..of(3) };
+    fn every_format_round_trips() {
+        let backup = Some(Origin { slot: Slot(9), digest: 8, protocol: 2, application_version: 1 });
         let ballot_min = Ballot { round: 3, node: NodeId(2) };
         let lost = Some(LostCluster { cluster: 76, certain: Slot(4), last: Slot(5), ballot_min });
-        for (recovered_from, origin) in [(None, None), (lost, None), (lost, backup)] {
-            let record = BootstrapRecord {
-                cluster: 77,
-                configuration: configuration.clone(),
-                recovered_from,
-                origin,
-            };
-            let bytes = record.encode();
-            assert_eq!(BootstrapRecord::decode(&bytes), Some(record));
-            for cut in 0..bytes.len() {
-                assert_eq!(BootstrapRecord::decode(&bytes[..cut]), None);
+        let formats = [
+            Configuration { is_unversioned: true, ..of(3) },
+            of(3),
+            Configuration { protocol: PROTOCOL_NAMED_DATA, ..of(3) },
+        ];
+        for (recovered_from, origin) in [(None, None), (lost, None), (None, backup), (lost, backup)]
+        {
+            for configuration in formats.clone() {
+                let record = BootstrapRecord { cluster: 77, configuration, recovered_from, origin };
+                assert_eq!(BootstrapRecord::decode(&record.encode()), Some(record));
             }
         }
+    }
+
+    #[test]
+    fn truncated_or_newer_record_is_rejected() {
+        let configuration = Configuration { protocol: PROTOCOL_NEWEST, ..of(3) };
+        let record =
+            BootstrapRecord { cluster: 77, configuration, recovered_from: None, origin: None };
+        let mut bytes = record.encode().to_vec();
+        for cut in 0..bytes.len() {
+            assert_eq!(BootstrapRecord::decode(&bytes[..cut]), None);
+        }
+        bytes[1] += 1;
+        assert_eq!(BootstrapRecord::decode(&bytes), None);
     }
 }

@@ -58,6 +58,11 @@ pub struct Configuration {
     /// The active application version (rule V4). All members supported it when it was proposed.
     #[cfg_attr(feature = "serde", serde(default))]
     pub application_version: u32,
+    /// Whether the cluster was created in log format 4, which has no application version, and has
+    /// not activated a version that needs a newer format. Its configurations stay in that format.
+    #[doc(hidden)]
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub is_unversioned: bool,
     /// The members' addresses, sorted by node. Any that are missing here come from each replica's
     /// settings.
     pub addresses: Vec<Address>,
@@ -93,6 +98,7 @@ impl Configuration {
             learners: Vec::new(),
             protocol: PROTOCOL_FIRST,
             application_version: 1,
+            is_unversioned: false,
             addresses: Vec::new(),
         }
     }

@@ -443,6 +443,10 @@ pub enum Message {
         incarnation: Incarnation,
         /// The backup that was restored into the sender's directory, if any.
         origin: Option<Origin>,
+        /// The newest protocol version that the sender supports.
+        protocol: u16,
+        /// Identifies the sender's application (rule N11).
+        application: Bytes,
     },
     /// Asks the member with the lowest ID to create a cluster, on behalf of the operator.
     Init {
@@ -456,6 +460,8 @@ pub enum Message {
         data_channel: Incarnation,
         /// The record as encoded by [`crate::BootstrapRecord::encode`].
         document: Bytes,
+        /// Identifies the sender's application (rule N11).
+        application: Bytes,
     },
     /// The address at which remote clients can reach the sender. On each connection, this is sent
     /// before the bootstrap record.

@@ -4,15 +4,19 @@
 use core::fmt;
 use core::ops::RangeInclusive;
 
-/// The protocol version that a new cluster starts with. Every release supports it.
+/// The oldest protocol version. Every release supports it.
 pub const PROTOCOL_FIRST: u16 = 1;
+
+/// The protocol version that allows log format 6, bootstrap record format 3, and the application's
+/// name in checkpoints and backups.
+pub const PROTOCOL_NAMED_DATA: u16 = 3;
 
 /// The newest protocol version that this release supports. A leader activates it once all members
 /// support it (rule V2).
 ///
 /// A version's features must not be sent or logged before
 /// [`Configuration::protocol`](crate::Configuration::protocol) allows them.
-pub const PROTOCOL_NEWEST: u16 = 2;
+pub const PROTOCOL_NEWEST: u16 = 3;
 
 /// The application versions that a binary supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

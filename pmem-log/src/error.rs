@@ -96,7 +96,7 @@ pub enum OpenError {
         /// The requested backend.
         asked: StorageBackend,
     },
-    /// A pre-release build wrote the log. The directory was not changed.
+    /// The log is older than any readable format. The directory was not changed.
     #[error(
         "{} was written by a pre-release build (log format {found}) and was left unchanged. To \
          keep its data, start the old build, take a backup, and restore that backup into an empty \

@@ -3,8 +3,12 @@
 
 use quorate_consensus::{Ballot, Incarnation, Slot, ValueKind, checksum, prng};
 
-/// The format version that this release writes and reads. It is stored in the superblock.
-pub(crate) const FORMAT_VERSION: u32 = 5;
+/// The oldest log format that this release reads. The superblock stores a log's format.
+pub const FORMAT_OLDEST: u32 = 4;
+/// The newest log format. A log keeps its format until [`crate::Log::migrate`] raises it.
+pub const FORMAT_NEWEST: u32 = 6;
+/// The first log format whose segments state the format that they were written in.
+const FORMAT_IN_SEGMENTS: u32 = 6;
 /// The size of a record header, and of a segment header.
 pub(crate) const HEADER_BYTES: usize = 72;
 /// Both headers end in the checksum of their other bytes.
@@ -227,6 +231,9 @@ impl Header {
 /// The header of a segment, at its start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentHeader {
+    /// The log's format when it began this segment, which is the format of the segment's records.
+    /// Formats 4 and 5 have the same segments, and both read as 5.
+    pub(crate) format: u32,
     pub(crate) number: u64,
     /// The position after the last record before this segment.
     pub(crate) previous_end: u64,
@@ -238,6 +245,9 @@ impl SegmentHeader {
     pub(crate) fn encode(&self, geometry: &Geometry) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[0..8].copy_from_slice(&SEGMENT_MAGIC);
+        if self.format >= FORMAT_IN_SEGMENTS {
+            bytes[8..12].copy_from_slice(&self.format.to_le_bytes());
+        }
         bytes[16..24].copy_from_slice(&self.number.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.previous_end.to_le_bytes());
         bytes[32] = u8::from(self.recycled);
@@ -254,10 +264,16 @@ impl SegmentHeader {
         {
             return None;
         }
+        // The superblock is migrated first, so a log that opens has no segment of a newer format.
+        let format = match u32_at(bytes, 8) {
+            0 => FORMAT_IN_SEGMENTS - 1,
+            format @ FORMAT_IN_SEGMENTS..=FORMAT_NEWEST => format,
+            _ => return None,
+        };
         let previous_end = u64_at(bytes, 24);
         // The previous segment ended before this one began.
         let in_order = previous_end <= geometry.position(number, 0);
-        in_order.then(|| Self { number, previous_end, recycled: bytes[32] == 1 })
+        in_order.then(|| Self { format, number, previous_end, recycled: bytes[32] == 1 })
     }
 }
 
@@ -321,7 +337,8 @@ mod tests {
             let bytes = header.encode(&GEOMETRY, position);
             assert_eq!(Header::decode(&bytes, &GEOMETRY, position), None, "{header:?}");
         }
-        let segment = SegmentHeader { number: 3, previous_end: u64::MAX, recycled: false };
+        let segment =
+            SegmentHeader { format: 6, number: 3, previous_end: u64::MAX, recycled: false };
         assert_eq!(SegmentHeader::decode(&segment.encode(&GEOMETRY), &GEOMETRY, 3), None);
     }
 
@@ -333,7 +350,7 @@ mod tests {
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(Header::decode(&bytes, &GEOMETRY, 65_600), None, "bit {bit}");
         }
-        let segment = SegmentHeader { number: 3, previous_end: 190_000, recycled: true };
+        let segment = SegmentHeader { format: 6, number: 3, previous_end: 190_000, recycled: true };
         let whole = segment.encode(&GEOMETRY);
         assert_eq!(SegmentHeader::decode(&whole, &GEOMETRY, 3), Some(segment));
         for bit in 0..whole.len() * 8 {
@@ -346,7 +363,7 @@ mod tests {
     #[test]
     fn headers_have_the_recorded_format() {
         let record = Header { overlap: 6, ..header() };
-        let segment = SegmentHeader { number: 3, previous_end: 190_000, recycled: true };
+        let segment = SegmentHeader { format: 5, number: 3, previous_end: 190_000, recycled: true };
         let encodings = [record.encode(&GEOMETRY, 65_600), segment.encode(&GEOMETRY)];
         quorate_support::assert_recorded("log-headers.hex", encodings);
     }

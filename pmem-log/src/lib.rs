@@ -72,6 +72,7 @@ mod scan;
 mod scrub;
 mod segments;
 mod shutdowns;
+mod side_file;
 mod superblock;
 mod sync;
 mod watermark;
@@ -87,6 +88,7 @@ pub use checkpoint::{
     CheckpointWriter, Finished, checkpoint_disk_bytes_max,
 };
 pub use error::{Fault, LogError, OpenError};
+pub use format::{FORMAT_NEWEST, FORMAT_OLDEST};
 pub use inspect::{
     Cut, RecordSummary, Report, Truncation, export, inspect, inspect_on, truncation, verify,
 };
@@ -97,5 +99,6 @@ pub use medium::{Area, FileMedium, MappedMedium, Medium, Profile, open_medium};
 pub use new_log::NewLog;
 pub use scrub::ScrubPiece;
 pub use shutdowns::UnsafeShutdowns;
+pub use side_file::SideFile;
 pub use sync::executor::{SyncExecutor, SyncWorker};
 pub use sync::sync_thread::SyncSteps;

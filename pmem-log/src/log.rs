@@ -13,6 +13,7 @@ use crate::maintenance::Maintenance;
 use crate::medium::{Area, Medium, open_medium};
 use crate::recovery::{self, Segment};
 use crate::segments::{SegmentAllocator, ZeroFill, segment_name};
+use crate::side_file::SideFile;
 use crate::sync::executor::SyncExecutor;
 use crate::sync::group::{STAGED_BYTES_MAX, SyncGroup, WriteResult};
 use crate::sync::staging::Staging;
@@ -124,18 +125,18 @@ impl Log {
         Self::open_by(medium, options, fresh, wake, Driver::Thread)
     }
 
-    /// Like [`Log::open`], but runs syncs on `executor`'s threads. Use this in a process with many
+    /// Like [`Log::open_on`], but runs syncs on `executor`'s threads. Use this in a process with many
     /// logs.
     ///
     /// # Errors
     /// Same as [`Log::open`].
     pub fn open_with(
+        medium: Arc<dyn Medium>,
         options: &LogOptions,
         fresh: Incarnation,
         wake: Arc<dyn Fn() + Send + Sync>,
         executor: &dyn SyncExecutor,
     ) -> Result<(Self, Recovered), OpenError> {
-        let medium = open_medium(options.medium, &options.directory)?;
         Self::open_by(medium, options, fresh, wake, Driver::Executor(executor))
     }
 
@@ -382,6 +383,23 @@ impl Log {
     /// pass at least as much as one trim frees.
     pub fn keep_spares(&self, bytes: u64) {
         self.allocator.keep_spares(bytes);
+    }
+
+    /// Replaces the contents of `file` without a sync, so that they survive a crash of the process
+    /// but perhaps not of the machine. If the log has a sync thread, the caller never waits for the
+    /// disk. A failure leaves the old contents or none, and is only logged.
+    pub fn overwrite(&self, file: &SideFile, contents: &[u8]) {
+        let overwrite = file.overwrite(contents);
+        match &self.writer {
+            Writer::Direct(_) => overwrite.run(),
+            Writer::Grouped(grouped) => grouped.thread.overwrite(overwrite),
+        }
+    }
+
+    /// The commit slot that the newest record states, or that recovery has found.
+    #[must_use]
+    pub fn commit_slot(&self) -> Slot {
+        self.commit_slot
     }
 
     /// Flushes, waits, and records the durable end in the superblock, so that later corruption of

@@ -99,6 +99,12 @@ impl LogReader {
         self.contents.kind
     }
 
+    /// The medium that holds the log.
+    #[must_use]
+    pub fn medium(&self) -> &Arc<dyn Medium> {
+        &self.medium
+    }
+
     /// The log's directory, as an absolute path.
     #[must_use]
     pub fn directory(&self) -> PathBuf {

@@ -4,7 +4,9 @@ use crate::api::{Corruption, Durability, LogOptions, Recovered, StorageBackend};
 use crate::boot::Boot;
 use crate::checkpoint::is_checkpoint;
 use crate::error::OpenError;
-use crate::format::{Geometry, Header, Kind, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX};
+use crate::format::{
+    FORMAT_NEWEST, Geometry, Header, Kind, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX,
+};
 use crate::index::Index;
 use crate::medium::{Area, Medium};
 use crate::scan::{Event, Gap, Lost, Present, Tail, scan};
@@ -211,6 +213,7 @@ pub(crate) fn create_superblock(
     }
 
     let superblock = Superblock {
+        format: FORMAT_NEWEST,
         generation: 0,
         node: options.node,
         kind: profile.kind,

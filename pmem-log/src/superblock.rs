@@ -13,8 +13,8 @@ use crate::api::{Identity, StorageBackend};
 use crate::boot::Boot;
 use crate::error::OpenError;
 use crate::format::{
-    FORMAT_VERSION, Geometry, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX, WORD_BYTES, u32_at,
-    u64_at,
+    FORMAT_NEWEST, FORMAT_OLDEST, Geometry, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX,
+    WORD_BYTES, u32_at, u64_at,
 };
 use crate::medium::{Area, Medium, read_around_errors};
 use crate::shutdowns::UnsafeShutdowns;
@@ -47,6 +47,8 @@ const MAGIC: [u8; 8] = *b"QUORLOG\0";
 /// The contents of the superblock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Superblock {
+    /// The log's format. All readable formats have the same fields.
+    pub(crate) format: u32,
     /// Incremented by each write. The copy with the higher generation is current.
     pub(crate) generation: u64,
     pub(crate) node: NodeId,
@@ -120,7 +122,7 @@ impl Superblock {
         let bootstrap_record = self.bootstrap_record.as_deref().unwrap_or_default();
         let mut bytes = vec![0; BOOTSTRAP_RECORD_OFFSET + bootstrap_record.len()];
         bytes[0..8].copy_from_slice(&MAGIC);
-        bytes[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        bytes[8..12].copy_from_slice(&self.format.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.generation.to_le_bytes());
         bytes[24..26].copy_from_slice(&self.node.0.to_le_bytes());
         bytes[26] = match self.kind {
@@ -172,7 +174,8 @@ impl Superblock {
 
         // All versions have the magic number and the version at the same offsets. Another version's
         // checksum may fail here, so a version number in a plausible range is reported even then.
-        if version != FORMAT_VERSION && (whole || version.abs_diff(FORMAT_VERSION) < 1000) {
+        let is_readable = (FORMAT_OLDEST..=FORMAT_NEWEST).contains(&version);
+        if !is_readable && (whole || version.abs_diff(FORMAT_NEWEST) < 1000) {
             return Err(Unreadable::Version(version));
         }
 
@@ -192,6 +195,7 @@ impl Superblock {
         let bootstrap_record = &bytes[BOOTSTRAP_RECORD_OFFSET
             ..BOOTSTRAP_RECORD_OFFSET + bootstrap_record_bytes.min(BOOTSTRAP_RECORD_BYTES_MAX)];
         let superblock = Self {
+            format: version,
             generation: u64_at(bytes, 16),
             node: NodeId(u16::from_le_bytes([bytes[24], bytes[25]])),
             kind,
@@ -353,11 +357,11 @@ impl SuperblockStore {
                 };
                 Ok(Self { area, whole_copy, findings, current })
             }
-            (None, Some(found)) if found < FORMAT_VERSION => {
+            (None, Some(found)) if found < FORMAT_OLDEST => {
                 Err(OpenError::ObsoleteVersion { directory, found })
             }
             (None, Some(found)) => {
-                Err(OpenError::UnknownVersion { directory, found, readable: FORMAT_VERSION })
+                Err(OpenError::UnknownVersion { directory, found, readable: FORMAT_NEWEST })
             }
             (None, None) => Err(OpenError::SuperblockCorrupt {
                 path: path.clone(),
@@ -429,6 +433,7 @@ mod tests {
 
     fn superblock() -> Superblock {
         Superblock {
+            format: 5,
             generation: 4,
             node: NodeId(3),
             kind: StorageBackend::Memory,

@@ -10,8 +10,8 @@ use quorate::options::NodeOptions;
 use quorate::{AnyStateMachine, Builder, Handle, NodeId, StartError};
 use quorate_consensus::Incarnation;
 use quorate_ffi::thread::CpuMask;
-use quorate_pmem_log::{Log, LogOptions};
-use quorate_replica::{Node, replica_span};
+use quorate_pmem_log::{Log, LogOptions, open_medium};
+use quorate_replica::{Node, check_directory, replica_span};
 use quorate_transport::Transport;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -237,7 +237,8 @@ impl ShardBuilder<'_> {
             let known = builder.members().iter().find(|(node, _)| *node == own);
             members.push(known.cloned().unwrap_or((own, String::new())));
         }
-        let options = builder.node_options(&members)?;
+        let mut options = builder.node_options(&members)?;
+        options.internal.shard = Some(id);
         drop(builder);
 
         members.retain(|(node, _)| *node != own);
@@ -246,11 +247,14 @@ impl ShardBuilder<'_> {
             .open_among(ShardId(id), &members)
             .map_err(|error| StartError::option("shard", error.to_string()))?;
 
+        let medium = open_medium(log.medium, &log.directory)?;
+        check_directory(&medium, &options, &*machine)?;
+
         file.write(&given)?;
         let waker = transport.waker();
         let wake = Arc::new(move || waker.wake());
         let incarnation = Incarnation(quorate::random());
-        let (log, recovered) = Log::open_with(&log, incarnation, wake, &host.syncs)?;
+        let (log, recovered) = Log::open_with(medium, &log, incarnation, wake, &host.syncs)?;
         let node = Node::new(options, Box::new(transport), log, recovered, machine)?;
 
         // The lock is held until the shard runs, so that a concurrent `close` stops it if and only

@@ -4,6 +4,7 @@
 
 mod builder;
 mod clients;
+mod directories;
 mod hosts;
 mod logs;
 mod members;

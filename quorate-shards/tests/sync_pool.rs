@@ -5,13 +5,17 @@
 
 use quorate::Bytes;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
-use quorate_pmem_log::{Log, LogOptions, Lsn, Record, StorageBackend};
+use quorate_pmem_log::{Log, LogOptions, Lsn, Medium, Record, StorageBackend, open_medium};
 use quorate_shards::SyncPool;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 const FRESH: Incarnation = Incarnation(7);
+
+fn medium(options: &LogOptions) -> Arc<dyn Medium> {
+    open_medium(options.medium, &options.directory).unwrap()
+}
 
 fn options(directory: PathBuf) -> LogOptions {
     LogOptions { directory, medium: StorageBackend::File, node: NodeId(1), segment_bytes: 64 << 10 }
@@ -44,7 +48,7 @@ fn forty_logs_share_two_threads() {
         let wake = Arc::new(move || {
             woken.fetch_add(1, Ordering::Relaxed);
         });
-        Log::open_with(&options, FRESH, wake, &pool).unwrap()
+        Log::open_with(medium(&options), &options, FRESH, wake, &pool).unwrap()
     };
 
     let mut logs: Vec<Log> = (0..40).map(|number| open(number).0).collect();
@@ -85,7 +89,8 @@ fn pool_threads_end_with_the_last_log() {
     let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let options = options(home.path().join("log"));
     let pool = SyncPool::start(1).unwrap();
-    let (mut log, _) = Log::open_with(&options, FRESH, Arc::new(|| {}), &pool).unwrap();
+    let (mut log, _) =
+        Log::open_with(medium(&options), &options, FRESH, Arc::new(|| {}), &pool).unwrap();
     drop(pool);
     let lsn = log.append(&entry(1, 100), Slot(0)).unwrap();
     log.wait_durable(lsn).unwrap();

@@ -278,6 +278,10 @@ impl StateMachine for HostedMachine {
         self.inner.methods().versions()
     }
 
+    fn application_name(&self) -> Option<&'static str> {
+        self.inner.methods().application_name()
+    }
+
     fn view(&self) -> io::Result<AnyView> {
         self.host.enter(|| self.inner.methods().view())
     }

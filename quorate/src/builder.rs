@@ -6,7 +6,7 @@ use crate::{AnyStateMachine, CommandFilter, Describer, Handle, NodeId, Pending, 
 use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
 use quorate_ffi::thread::CpuMask;
-use quorate_pmem_log::{Log, LogOptions};
+use quorate_pmem_log::{Log, LogOptions, open_medium};
 use quorate_replica::{LeaderEligibility, Node, RestoredBackup, Runner};
 use quorate_transport::Transport;
 use std::collections::BTreeMap;
@@ -498,9 +498,14 @@ impl Builder {
         }
 
         let transport = self.take_transport()?;
+        let log_options = self.log_options()?;
+        let medium = open_medium(log_options.medium, &log_options.directory)?;
+        quorate_replica::check_directory(&medium, &options, &machine)?;
+
         let waker = transport.waker();
         let wake = Arc::new(move || waker.wake());
-        let (log, recovered) = Log::open(&self.log_options()?, Incarnation(crate::random()), wake)?;
+        let (log, recovered) =
+            Log::open_on(medium, &log_options, Incarnation(crate::random()), wake)?;
         #[cfg(feature = "client")]
         let options = self.with_client_address(options);
         let spin = options.unstable.spin;

@@ -168,12 +168,12 @@ pub mod typed;
 pub use builder::{Builder, Replica};
 pub use bytes::{Bytes, BytesMut};
 pub use quorate_consensus::{NodeId, Slot};
-#[doc(hidden)]
-pub use quorate_replica::random;
 pub use quorate_replica::{
     AnyStateMachine, AnyView, CheckpointView, CommandFilter, Consistency, Context, Describer,
     Failure, Handle, Pending, PendingReplies, Reason, StateMachine, View,
 };
+#[doc(hidden)]
+pub use quorate_replica::{ApplicationIdentity, MachineKind, random};
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;
 #[cfg(feature = "client")]
@@ -251,7 +251,7 @@ pub mod errors {
     pub use quorate_pmem_log::{
         CheckpointError, Fault, LogError, OpenError, UnknownStorageBackend,
     };
-    pub use quorate_replica::{NodeError, UnsupportedVersion};
+    pub use quorate_replica::{ApplicationMismatch, NodeError, UnsupportedVersion};
 }
 
 /// A replica's metrics in the Prometheus text format.

@@ -208,6 +208,8 @@ pub struct Internals {
     pub node: NodeId,
     /// See [`Settings::contacts`].
     pub contacts: Vec<NodeId>,
+    /// The shard, if the process runs several.
+    pub shard: Option<u16>,
     /// A random number that identifies this process's session and seeds the election timeouts.
     pub seed: u64,
     /// The known addresses of members. The next membership change publishes them.

@@ -19,6 +19,10 @@ const HIGH: Ballot = Ballot { round: 1_000, node: INTRUDER };
 /// Ten simulated seconds.
 const MANY_TURNS: usize = 100_000;
 
+fn application() -> Bytes {
+    quorate_replica::AnyStateMachine::identity(&Nothing).encode()
+}
+
 struct Trio {
     driven: Driven,
     intruder: MemoryTransport,
@@ -78,7 +82,12 @@ impl Trio {
         let ring = RingWriter::new(RegionId::inbox(INTRUDER), RING_BYTES);
         let mut trio = Self { driven, intruder, ring, data_epoch: None, record: None };
         trio.within(MANY_TURNS, "bootstrapped, and the channels up", |trio| {
-            trio.send(&Message::Fresh { incarnation: Incarnation(103), origin: None });
+            trio.send(&Message::Fresh {
+                incarnation: Incarnation(103),
+                origin: None,
+                protocol: 3,
+                application: application(),
+            });
             trio.record.is_some()
                 && trio.data_epoch.is_some()
                 && trio.driven.node(0).core().is_some()
@@ -96,7 +105,7 @@ impl Trio {
     /// Sends the bootstrap record, and vouches for this epoch of the data channel.
     fn identify(&mut self, data_channel: Incarnation) {
         let document = self.record.clone().unwrap();
-        self.send(&Message::BootstrapRecord { data_channel, document });
+        self.send(&Message::BootstrapRecord { data_channel, document, application: application() });
     }
 
     /// Writes a record to replica 1, as if the intruder were leader under a high ballot.

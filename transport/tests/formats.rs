@@ -41,10 +41,10 @@ fn messages() -> Vec<Message> {
     let runs = vec![Run { first, last, ballot }];
     let request = |change| MembersRequest { configuration: 32, change: Box::new(change) };
     vec![
-        Fresh { incarnation, origin: None },
-        Fresh { incarnation, origin: Some(ORIGIN) },
+        Fresh { incarnation, origin: None, protocol: 3, application: bytes() },
+        Fresh { incarnation, origin: Some(ORIGIN), protocol: 3, application: bytes() },
         Init { cluster: 32 },
-        BootstrapRecord { data_channel: Incarnation(9), document: bytes() },
+        BootstrapRecord { data_channel: Incarnation(9), document: bytes(), application: bytes() },
         PreVote { ballot, commit_slot },
         PreVoteReply { ballot, granted: true, promised: other, incarnation },
         Prepare { ballot, from: slot, released: other },

@@ -7,10 +7,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::{Buf, BufMut, Bytes};
 
-/// The format that this release writes.
+/// The newest format.
 const FORMAT: u8 = 3;
-/// The format in backups from before 0.1, which has no application version.
-const FORMAT_OF_OLD_BACKUPS: u8 = 2;
+/// The oldest readable format. See [`Configuration::is_unversioned`].
+const FORMAT_UNVERSIONED: u8 = 2;
 const FIXED_BYTES: usize = 30;
 const MEMBER_BYTES: usize = 10;
 
@@ -18,9 +18,9 @@ impl Configuration {
     /// Little endian:
     ///
     /// ```text
-    /// format u8 = 3, finalized u8 (0 or 1)
+    /// format u8 (2 or 3), finalized u8 (0 or 1)
     /// active protocol version u16           (a release rejects versions that it does not support)
-    /// active application version u32
+    /// active application version u32        (only in format 3)
     /// id u64, slot of the change u64
     /// counts of voters, learners and addresses u16
     /// node u16, incarnation u64             for each member
@@ -29,10 +29,12 @@ impl Configuration {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(FIXED_BYTES + MEMBER_BYTES * self.members().count());
-        out.put_u8(FORMAT);
+        out.put_u8(if self.is_unversioned { FORMAT_UNVERSIONED } else { FORMAT });
         out.put_u8(self.finalized.into());
         out.put_u16_le(self.protocol);
-        out.put_u32_le(self.application_version);
+        if !self.is_unversioned {
+            out.put_u32_le(self.application_version);
+        }
         out.put_u64_le(self.id);
         out.put_u64_le(self.change_slot.0);
         for count in [self.voters.len(), self.learners.len(), self.addresses.len()] {
@@ -106,7 +108,7 @@ fn take_u16(bytes: &mut &[u8]) -> Option<usize> {
 
 fn take(bytes: &mut &[u8]) -> Option<Configuration> {
     let format = bytes.try_get_u8().ok()?;
-    if format != FORMAT && format != FORMAT_OF_OLD_BACKUPS {
+    if !(FORMAT_UNVERSIONED..=FORMAT).contains(&format) {
         return None;
     }
     let finalized = bytes.try_get_u8().ok().filter(|flag| *flag <= 1)? == 1;
@@ -116,7 +118,8 @@ fn take(bytes: &mut &[u8]) -> Option<Configuration> {
         return None;
     }
 
-    let application_version = if format == FORMAT { bytes.try_get_u32_le().ok()? } else { 1 };
+    let is_unversioned = format == FORMAT_UNVERSIONED;
+    let application_version = if is_unversioned { 1 } else { bytes.try_get_u32_le().ok()? };
     let id = bytes.try_get_u64_le().ok()?;
     let change_slot = Slot(bytes.try_get_u64_le().ok()?);
     let [voters, learners, addresses] = [take_u16(bytes)?, take_u16(bytes)?, take_u16(bytes)?];
@@ -131,6 +134,7 @@ fn take(bytes: &mut &[u8]) -> Option<Configuration> {
         learners: take_members(bytes, learners)?,
         protocol,
         application_version,
+        is_unversioned,
         addresses: Vec::new(),
     };
 
@@ -196,6 +200,13 @@ mod tests {
         let mut invalid = rich();
         invalid.learners = invalid.voters.clone();
         assert_eq!(Configuration::decode(&invalid.encode()), None);
+    }
+
+    #[test]
+    fn unversioned_configuration_keeps_its_format() {
+        let bytes = Configuration { is_unversioned: true, ..of(3) }.encode();
+        assert_eq!((bytes[0], bytes.len()), (2, of(3).encode().len() - 4));
+        assert_eq!(Configuration::decode(&bytes).map(|it| it.encode()), Some(bytes));
     }
 
     #[test]

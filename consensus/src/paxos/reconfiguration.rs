@@ -219,6 +219,7 @@ impl Readiness<'_> {
             id: latest.id + 1,
             protocol: latest.protocol,
             application_version: latest.application_version,
+            is_unversioned: latest.is_unversioned,
             addresses: change.addresses.clone(),
             learners: members(&change.learners),
             ..Configuration::of_voters(0, Vec::new())

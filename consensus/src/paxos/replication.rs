@@ -587,7 +587,10 @@ impl Replication<'_> {
 
     /// Activates the newest protocol version that all members support, if that is due (rule V2).
     pub(super) fn raise_protocol(&mut self) {
-        if self.may_change_version()
+        // A release that cannot apply the log must not take away the rollback.
+        let has_applied = matches!(&self.state.role, Role::Leader(leader) if self.state.applied_slot >= leader.barrier);
+        if has_applied
+            && self.may_change_version()
             && let Some(protocol) = self.state.protocol_to_activate()
         {
             let latest = self.state.configurations.latest().clone();
@@ -620,6 +623,8 @@ impl Replication<'_> {
     /// already finalized.
     fn propose_versions(&mut self, mut next: Configuration) -> Slot {
         next.id += 1;
+        next.is_unversioned &=
+            next.application_version == 1 && next.protocol < crate::PROTOCOL_NAMED_DATA;
         let slot = self.append(next.to_value());
         self.state.acceptor.mark();
         self.advance_commit();

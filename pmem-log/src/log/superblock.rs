@@ -3,11 +3,47 @@
 use super::Log;
 use crate::error::Failure;
 use crate::error::{LogError, is_shortage};
+use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST};
 use crate::superblock::BOOTSTRAP_RECORD_BYTES_MAX;
 use bytes::Bytes;
 use quorate_consensus::{Incarnation, Slot};
+use std::sync::atomic::Ordering;
 
 impl Log {
+    /// The format that the log is stored in.
+    #[must_use]
+    pub fn format(&self) -> u32 {
+        self.allocator.format.load(Ordering::Relaxed)
+    }
+
+    /// Switches the log to `format`, after which releases that don't read that format refuse it.
+    /// The change is atomic, and durable when this returns. Existing segments keep their format.
+    ///
+    /// A log without a bootstrap record can also switch to an older format, to match the cluster
+    /// that it joins. Any other log ignores that.
+    ///
+    /// # Errors
+    /// [`LogError::Full`]: retry later; appends are not affected. [`LogError::Poisoned`].
+    ///
+    /// # Panics
+    /// If this release cannot write `format`.
+    pub fn migrate(&mut self, format: u32) -> Result<(), LogError> {
+        assert!((FORMAT_OLDEST..=FORMAT_NEWEST).contains(&format), "log format {format}");
+        self.check()?;
+        let written = {
+            let mut store = self.allocator.superblock();
+            let before = store.current.format;
+            if format == before || format < before && store.current.bootstrap_record.is_some() {
+                return Ok(());
+            }
+            store.current.format = format;
+            store.write().inspect_err(|_| store.current.format = before)
+        };
+        written.map_err(|error| self.fail_unless_full(&error))?;
+        self.allocator.format.store(format, Ordering::Relaxed);
+        Ok(())
+    }
+
     /// Stores the bootstrap record of the cluster. It is durable when this returns. Storing the
     /// same record again has no effect.
     ///
@@ -65,10 +101,14 @@ impl Log {
             store.current.valid_from = first;
             store.write().inspect_err(|_| store.current.valid_from = before)
         };
-        written.map_err(|error| match Failure::of_write(&error) {
+        written.map_err(|error| self.fail_unless_full(&error))
+    }
+
+    fn fail_unless_full(&mut self, error: &std::io::Error) -> LogError {
+        match Failure::of_write(error) {
             Failure::Full(what) => LogError::Full { what },
             failure => self.fail(&failure),
-        })
+        }
     }
 
     /// Gives the log a new storage incarnation and returns it. The records are kept, and the change

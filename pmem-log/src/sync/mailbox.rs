@@ -1,6 +1,7 @@
 //! The mailbox between a log's thread and its sync worker.
 
 use crate::segments::Retired;
+use crate::side_file::Overwrite;
 use crate::sync::group::{SyncGroup, WriteResult};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
@@ -20,6 +21,8 @@ pub(crate) struct Mailbox {
 pub(crate) struct Messages {
     pub(crate) group: Option<Arc<SyncGroup>>,
     pub(crate) outcome: Option<WriteResult>,
+    /// A newer one replaces one that is still waiting.
+    pub(crate) overwrite: Option<Overwrite>,
     /// Segments to retire, with the first segment that remains.
     pub(crate) retirements: VecDeque<(u64, Vec<Retired>)>,
     /// The first failure to retire segments.
@@ -32,6 +35,7 @@ pub(crate) struct Messages {
 /// A task for the worker.
 pub(crate) enum SyncTask {
     Write(Arc<SyncGroup>),
+    Overwrite(Overwrite),
     Retire(u64, Vec<Retired>),
     PrepareSegment,
     Stop,
@@ -40,6 +44,10 @@ pub(crate) enum SyncTask {
 impl Messages {
     /// The next task. `prepare` is whether the next segment still needs preparation.
     pub(crate) fn next_task(&mut self, prepare: bool) -> Option<SyncTask> {
+        // It goes first because it needs no sync, and constant load must not starve it.
+        if let Some(overwrite) = self.overwrite.take() {
+            return Some(SyncTask::Overwrite(overwrite));
+        }
         if let Some(group) = self.group.take() {
             return Some(SyncTask::Write(group));
         }

@@ -4,6 +4,7 @@ use crate::error::Failure;
 use crate::medium::Area;
 use crate::segments::Retired;
 use crate::segments::SegmentAllocator;
+use crate::side_file::Overwrite;
 use crate::sync::executor::{SyncExecutor, SyncWorker};
 use crate::sync::group::{SyncGroup, WriteResult};
 use crate::sync::mailbox::Mailbox;
@@ -115,6 +116,11 @@ impl SyncThread {
                 self.mailbox.changed.notify_all();
             }
         }
+    }
+
+    pub(crate) fn overwrite(&self, overwrite: Overwrite) {
+        self.mailbox.lock().overwrite = Some(overwrite);
+        self.notify_worker();
     }
 
     /// Retires segments after the group in flight.

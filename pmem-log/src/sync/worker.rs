@@ -4,6 +4,7 @@ use crate::error::Failure;
 use crate::medium::Area;
 use crate::segments::Retired;
 use crate::segments::{SegmentAllocator, ZeroFill};
+use crate::side_file::Overwrite;
 use crate::sync::group::{Piece, SyncGroup, WriteResult};
 use crate::sync::mailbox::{Mailbox, SyncTask};
 use std::sync::Arc;
@@ -69,6 +70,7 @@ impl Worker {
     pub(crate) fn is_due(&self) -> bool {
         let messages = self.mailbox.lock();
         messages.group.is_some()
+            || messages.overwrite.is_some()
             || !messages.retirements.is_empty()
             || messages.stop
             || self.should_prepare()
@@ -86,6 +88,9 @@ impl Worker {
 
     /// Runs the next task, if there is one; returns whether the worker continues after it.
     pub(crate) fn step(&mut self) -> Option<bool> {
+        // A simulator charges a sync for each step, which an overwrite doesn't need.
+        let overwrite = self.mailbox.lock().overwrite.take();
+        overwrite.into_iter().for_each(Overwrite::run);
         let task = self.mailbox.lock().next_task(self.should_prepare())?;
         Some(self.run_task(task))
     }
@@ -133,6 +138,10 @@ impl Worker {
             }
             SyncTask::PrepareSegment => {
                 self.prepare = self.prepare_step();
+                true
+            }
+            SyncTask::Overwrite(overwrite) => {
+                overwrite.run();
                 true
             }
             SyncTask::Write(group) => self.write_and_report(group),

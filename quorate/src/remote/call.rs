@@ -79,6 +79,7 @@ impl ReplicaMessage {
             version: VERSIONS.newest,
             node: status.node,
             cluster,
+            application: handle.application(),
             leader: handle.leader(),
             command_bytes_max: handle.command_bytes_max() as u32,
             streams,

@@ -1,5 +1,6 @@
 //! [`Client`], which talks to a cluster from another process.
 
+use super::application::Identify;
 use super::driver::Driver;
 use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
 use parking_lot::Mutex;
@@ -126,18 +127,24 @@ impl Client {
     /// command has been committed and applied.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
-        self.request(command, None)
+        self.request(command, None, None)
     }
 
     /// Runs a read-only query with the given consistency.
     #[must_use]
     pub fn query(&self, query: &[u8], consistency: Consistency) -> Pending {
-        self.request(query, Some(consistency))
+        self.request(query, Some(consistency), None)
     }
 
-    fn request(&self, item: &[u8], query: Option<Consistency>) -> Pending {
+    pub(crate) fn request(
+        &self,
+        item: &[u8],
+        query: Option<Consistency>,
+        application: Option<Identify>,
+    ) -> Pending {
         let deadline = nanos(self.start.elapsed()) + nanos(self.timeout);
         let (mut request, pending) = Request::new(item, query, deadline);
+        request.application = application;
         let pending = pending.with_work(Option::clone(&self.work));
 
         let length = u32::try_from(request.item.len()).unwrap_or(u32::MAX);

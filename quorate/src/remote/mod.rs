@@ -32,6 +32,7 @@
 //! the leader would get no service. With one session per command, commands would be unordered and
 //! the session table would grow without bound.
 
+mod application;
 mod call;
 mod client;
 mod driver;

@@ -1,5 +1,6 @@
 //! A [`Client`](super::client::Client)'s options, and the requests that it passes to its thread.
 
+use super::application::Identify;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::put_item;
@@ -42,6 +43,9 @@ pub struct ClientOptions {
     /// is the first cluster that the client reaches. A restore or a recovery creates a new ID,
     /// because acknowledged writes may be missing, so create a new client afterwards.
     pub cluster: Option<u64>,
+    /// The name of the only application to talk to ([`crate::StateMachine::application_name`]). By
+    /// default this is any. A typed client checks the name and the commands without this option.
+    pub application_name: Option<String>,
     /// The shard to use, if the addresses belong to `quorate-shards` hosts. The client skips hosts
     /// on which the shard is not open. The default is `None`, for unsharded replicas.
     pub shard: Option<u16>,
@@ -82,6 +86,7 @@ impl ClientOptions {
         Self {
             addresses: addresses.into_iter().map(Into::into).collect(),
             cluster: None,
+            application_name: None,
             shard: None,
             timeout: Duration::from_secs(10),
             response_timeout: Duration::from_millis(1_500),
@@ -106,6 +111,8 @@ pub struct Request {
     pub(super) deadline: Nanos,
     /// This request's share of the client's limit on outstanding bytes.
     pub(super) share: Option<OwnedSemaphorePermit>,
+    /// The application that the request is encoded for, if the caller knows it.
+    pub(super) application: Option<Identify>,
     reply: Responder,
 }
 
@@ -117,7 +124,10 @@ impl Request {
         let mut item = BytesMut::with_capacity(content.len() + 5);
         put_item(&mut item, content);
         let (reply, pending) = Pending::channel();
-        (Self { item: item.freeze(), query, deadline, share: None, reply }, pending)
+        (
+            Self { item: item.freeze(), query, deadline, share: None, application: None, reply },
+            pending,
+        )
     }
 
     pub(super) fn is_abandoned(&self) -> bool {

@@ -430,6 +430,16 @@ impl ClientSession {
         }
     }
 
+    /// Ends each command that was never sent, and for which `refusal` returns a failure.
+    pub(super) fn reject_new(&mut self, mut refusal: impl FnMut(&Request) -> Option<Failure>) {
+        for submission in self.submissions.split_off(self.sent) {
+            match refusal(&submission.request).filter(|_| submission.number.is_none()) {
+                Some(failure) => submission.request.end(Err(failure)),
+                None => self.submissions.push_back(submission),
+            }
+        }
+    }
+
     /// The message that closes the session.
     pub(super) fn close(&self) -> Bytes {
         SessionCommand::Close { session: self.id }.to_group()

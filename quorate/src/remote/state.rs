@@ -5,6 +5,7 @@
 //! to a socket. The simulator connects it to a simulated network instead, so it tests the same
 //! retry and failover code that runs in production.
 
+use super::application::ApplicationCheck;
 use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
 use super::session::{ClientSession, RETRY_AFTER};
 use super::wire::{ClientMessage, Cluster, ReplicaMessage, VERSIONS, take_replica_message};
@@ -66,6 +67,7 @@ pub struct ClientState {
     addresses: Vec<String>,
     given_addresses: usize,
     cluster: Option<u64>,
+    application: ApplicationCheck,
     /// The newest configuration from which addresses were learned.
     configuration: u64,
     session: ClientSession,
@@ -117,6 +119,7 @@ impl ClientState {
             addresses: options.addresses.clone(),
             given_addresses: count,
             cluster: options.cluster,
+            application: ApplicationCheck::new(options.application_name.clone()),
             configuration: 0,
             session: ClientSession::new(session, nanos(options.session_idle)),
             queries: BTreeMap::new(),
@@ -150,6 +153,9 @@ impl ClientState {
     pub fn submit(&mut self, request: Request) {
         if self.session.len() + self.queries.len() >= REQUESTS_MAX {
             return request.end(Err(Failure::Rejected(Reason::Busy)));
+        }
+        if let Some(failure) = self.application.refusal(&request) {
+            return request.end(Err(failure));
         }
         match request.query {
             None => self.session.submit(request),
@@ -213,9 +219,10 @@ impl ClientState {
                 leader,
                 command_bytes_max,
                 ref cluster,
+                ref application,
                 ..
             }) if VERSIONS.contains(version) => {
-                let Err(reason) = self.on_cluster(node, cluster) else {
+                let Err(reason) = self.on_first_welcome(node, cluster, application) else {
                     self.nodes[self.address] = Some(node);
                     self.leader = leader.or(self.leader);
                     self.command_bytes_max = command_bytes_max as usize;
@@ -244,6 +251,28 @@ impl ClientState {
         self.failed_greetings += 1;
         let has_tried_all = self.failed_greetings.is_multiple_of(self.nodes.len());
         Err(if has_tried_all { ROUND_PAUSE } else { Nanos(0) })
+    }
+
+    /// Fails unless the replica is one of ours. Then rejects the waiting requests that were encoded
+    /// for another application.
+    fn on_first_welcome(
+        &mut self,
+        node: NodeId,
+        cluster: &Cluster,
+        application: &[u8],
+    ) -> Result<(), Reason> {
+        let found = self.application.read(application, self.address())?;
+        self.on_cluster(node, cluster)?;
+        self.application.accept(found);
+
+        self.session.reject_new(|request| self.application.refusal(request));
+        for (id, query) in std::mem::take(&mut self.queries) {
+            match self.application.refusal(&query.request) {
+                Some(failure) => query.request.end(Err(failure)),
+                None => _ = self.queries.insert(id, query),
+            }
+        }
+        Ok(())
     }
 
     /// Learns the members from replica `node`. Fails unless it is a member of the right cluster.

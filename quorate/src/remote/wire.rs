@@ -10,6 +10,7 @@
 //! replica:   1 welcome body = version u8, node u16, leader u16, command_bytes_max u32,
 //!                             cluster u64, configuration u64, count u16,
 //!                             count * (node u16, length u16, client address),
+//!                             length u32, application and shard as JSON,
 //!                             [port for streams u16, token u64]                  (id 0)
 //!            2 outcome body = leader u16, stamp_ms u64, status u8, rest by status
 //!            3 challenge no body;  4 proof body = code                          (id 0)
@@ -60,6 +61,7 @@ pub enum ReplicaMessage {
         leader: Option<NodeId>,
         command_bytes_max: u32,
         cluster: Cluster,
+        application: Bytes,
         streams: Option<StreamOffer>,
     },
     Outcome {
@@ -195,13 +197,23 @@ impl ClientMessage {
 impl ReplicaMessage {
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Welcome { version, node: own, leader, command_bytes_max, cluster, streams } => {
+            Self::Welcome {
+                version,
+                node: own,
+                leader,
+                command_bytes_max,
+                cluster,
+                application,
+                streams,
+            } => {
                 frame(out, 1, 0, |out| {
                     out.put_u8(*version);
                     out.put_u16_le(own.0);
                     out.put_u16_le(node(*leader));
                     out.put_u32_le(*command_bytes_max);
                     cluster.encode(out);
+                    out.put_u32_le(application.len() as u32);
+                    out.put_slice(application);
                     if let Some(StreamOffer { port, token }) = streams {
                         out.put_u16_le(*port);
                         out.put_u64_le(*token);
@@ -242,6 +254,7 @@ impl ReplicaMessage {
                 leader: take_node(&mut body),
                 command_bytes_max: body.get_u32_le(),
                 cluster: Cluster::decode(&mut body)?,
+                application: take_bytes(&mut body)?,
                 streams: match body.len() {
                     0 => None,
                     10 => Some(StreamOffer { port: body.get_u16_le(), token: body.get_u64_le() }),
@@ -269,6 +282,11 @@ impl ReplicaMessage {
             _ => None,
         }
     }
+}
+
+fn take_bytes(body: &mut Bytes) -> Option<Bytes> {
+    let length = body.try_get_u32_le().ok()? as usize;
+    (length <= body.len()).then(|| body.split_to(length))
 }
 
 fn take_node(body: &mut Bytes) -> Option<NodeId> {
@@ -411,6 +429,7 @@ mod tests {
             leader,
             command_bytes_max: 77,
             cluster,
+            application: Bytes::from_static(b"{}"),
             streams,
         };
         let outcome =

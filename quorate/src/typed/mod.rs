@@ -11,7 +11,10 @@
 //! A format with field names, such as CBOR, would not help. An old binary would silently ignore
 //! unknown fields and diverge.
 
+mod identity;
 mod limits;
+mod probe;
+mod shape;
 
 use crate::{
     AnyStateMachine, AnyView, Bytes, BytesMut, CheckpointView, Consistency, Context, Describer,
@@ -19,7 +22,9 @@ use crate::{
 };
 use bytes::{Buf, BufMut};
 use postcard::ser_flavors::Flavor;
-use quorate_replica::{UnsupportedVersion, guard, no_view};
+use quorate_replica::{
+    ApplicationIdentity, UNVERSIONED_ACTIVATION, UnsupportedVersion, guard, no_view,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::{self, Debug};
@@ -81,10 +86,13 @@ const REFUSED: u8 = 1;
 ///
 /// # Rolling upgrades
 ///
-/// Values are encoded with [postcard](https://postcard.jamesmunns.com), so only add enum variants
-/// at the end, and never change an existing variant. In a release that adds commands, raise the end
-/// of [`VERSIONS`](Self::VERSIONS), and return that version from [`version_of`](Self::version_of)
-/// for the new commands. They are rejected with [`Reason::Undecodable`] until you call
+/// Values are encoded by position, with [postcard](https://postcard.jamesmunns.com). A replica
+/// therefore records the types of the command and the state, and refuses to start with types that
+/// would misread its data.
+///
+/// To add a command, add a variant at the end of its enum, raise the end of
+/// [`VERSIONS`](Self::VERSIONS), and return that version from [`version_of`](Self::version_of).
+/// The command is rejected with [`Reason::Undecodable`] until you call
 /// [`Handle::activate`]. If the release also changes the state's type, implement
 /// [`to_checkpoint`](Self::to_checkpoint) and [`from_checkpoint`](Self::from_checkpoint).
 /// `docs/operating/upgrade.md` has an example and the whole procedure.
@@ -100,6 +108,9 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
 
     /// The application versions that this binary can run. See [`StateMachine::versions`].
     const VERSIONS: RangeInclusive<u32> = 1..=1;
+
+    /// See [`StateMachine::application_name`].
+    const APPLICATION_NAME: Option<&'static str> = None;
 
     /// Whether replicas compare their entire states at checkpoints to detect divergence (see
     /// `StateMachine::checkpoint_format`).
@@ -210,6 +221,11 @@ impl<M> Debug for TypedContext<M> {
 /// # Errors
 /// Fails if `bytes` is not exactly one valid encoding of a `T`.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    identity::on_decode::<T>();
+    decode_all(bytes)
+}
+
+fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
@@ -267,17 +283,18 @@ pub struct Typed<M>(Adapter<M>);
 /// Translates between bytes and the types of `M`.
 struct Adapter<M> {
     machine: M,
-    /// The version of the last restored checkpoint, below which the active version never falls.
-    /// It only exceeds the replica's version after the restore of a backup from before 0.1, when
-    /// the replica did not record versions yet.
+    /// The version below which the active version never falls. It only exceeds the replica's for
+    /// data from log format 4, in which the state machine kept the version itself.
     version_min: u32,
+    /// Whether the log is still in that format, so that a command can raise `version_min`.
+    is_unversioned: bool,
 }
 
 impl<M: TypedStateMachine> Typed<M> {
     /// Wraps the initial state, which must be the same on every replica.
     #[must_use]
     pub fn new(machine: M) -> Self {
-        Self(Adapter { machine, version_min: 1 })
+        Self(Adapter { machine, version_min: 1, is_unversioned: false })
     }
 
     /// Returns the current state, for example to inspect it after [`crate::backup::load`] or a
@@ -330,6 +347,20 @@ impl<M: TypedStateMachine> Adapter<M> {
     fn context(&self, context: &Context) -> TypedContext<M> {
         Context { version: context.version.max(self.version_min), ..*context }.into()
     }
+
+    /// Applies a command that is not one of `M`'s.
+    #[cold]
+    fn apply_foreign(&mut self, command: &[u8], reply: &mut BytesMut) {
+        let activation =
+            command.strip_prefix(UNVERSIONED_ACTIVATION).filter(|_| self.is_unversioned);
+        match activation.map(decode_all::<u32>) {
+            Some(Ok(version)) => {
+                self.version_min = self.version_min.max(version);
+                put_reply(&(), reply);
+            }
+            _ => reply.put_u8(REFUSED),
+        }
+    }
 }
 
 impl<M> Debug for Typed<M> {
@@ -374,6 +405,18 @@ impl<M: TypedStateMachine> AnyStateMachine for Typed<M> {
         &mut self.0
     }
 
+    fn identity(&self) -> ApplicationIdentity {
+        identity::of(Some(self.state()))
+    }
+
+    fn can_decode(&self, command: &[u8]) -> bool {
+        Self::decode_command(command).is_some() || command.starts_with(UNVERSIONED_ACTIVATION)
+    }
+
+    fn set_unversioned(&mut self, is_unversioned: bool) {
+        self.0.is_unversioned = is_unversioned;
+    }
+
     fn default_describer(&self) -> Option<Describer> {
         Some(|bytes| Self::decode_command(bytes).map(variant_name).unwrap_or_default())
     }
@@ -388,7 +431,7 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
         // Decoding runs the application's code, but cannot change the state.
         match guard(|| Typed::<M>::decode_command(command).filter(is_active)).ok().flatten() {
             Some(command) => put_reply(&self.machine.apply(&context, command), reply),
-            None => reply.put_u8(REFUSED),
+            None => self.apply_foreign(command, reply),
         }
     }
 
@@ -411,7 +454,7 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
         let mut rest = &bytes[..];
         let format = rest.try_get_u32_le()?;
         let active = rest.try_get_u32_le()?;
-        // The replica has checked its own version, which a backup from before 0.1 does not have.
+        // The replica has checked its own version, which data from log format 4 does not have.
         UnsupportedVersion::check(format, M::VERSIONS.into())?;
         self.machine = M::from_checkpoint(rest, format)?;
         self.version_min = active;
@@ -439,6 +482,7 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
     }
 
     fn end_batch(&mut self, context: &Context) -> io::Result<()> {
+        UnsupportedVersion::check(context.version.max(self.version_min), M::VERSIONS.into())?;
         self.machine.end_batch(&self.context(context))
     }
 
@@ -452,7 +496,7 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
 }
 
 /// Writes a checkpoint: the version of its format (u32), the active version (u32), and the state.
-/// The two versions only differ in backups from before 0.1.
+/// The two versions only differ in data from log format 4.
 ///
 /// # Errors
 /// Fails if the state cannot be encoded and decoded again. We check both because the log must never
@@ -511,7 +555,7 @@ impl<M: TypedStateMachine> TypedClient<M> {
         TypedPending::new(Typed::<M>::encode_command(command), |bytes| match &self.requests {
             Requests::Local(handle) => handle.propose(bytes),
             #[cfg(feature = "client")]
-            Requests::Remote(client) => client.propose(bytes),
+            Requests::Remote(client) => client.request(bytes, None, Some(identity::of_client::<M>)),
         })
     }
 
@@ -521,7 +565,9 @@ impl<M: TypedStateMachine> TypedClient<M> {
         TypedPending::new(Typed::<M>::encode_query(query), |bytes| match &self.requests {
             Requests::Local(handle) => handle.query(bytes, consistency),
             #[cfg(feature = "client")]
-            Requests::Remote(client) => client.query(bytes, consistency),
+            Requests::Remote(client) => {
+                client.request(bytes, Some(consistency), Some(identity::of_client::<M>))
+            }
         })
     }
 }
@@ -607,7 +653,7 @@ impl<T: DeserializeOwned> Future for TypedPending<T> {
 fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, Failure> {
     match reply.split_first() {
         Some((&EXECUTED, value)) => {
-            decode(value).map_err(|_| Failure::Unknown(Reason::Undecodable))
+            decode_all(value).map_err(|_| Failure::Unknown(Reason::Undecodable))
         }
         Some((&REFUSED, [])) => Err(Failure::Rejected(Reason::Undecodable)),
         _ => Err(Failure::Unknown(Reason::Undecodable)),

@@ -26,6 +26,8 @@ const SESSION: u8 = 2;
 const MACHINE: u8 = 3;
 const OMISSIONS: u8 = 4;
 const PART: u8 = 5;
+/// Only written from protocol version 3 on, because older releases reject it.
+const APPLICATION: u8 = 6;
 
 /// How an image represents the state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,6 +76,8 @@ pub(crate) struct Preamble {
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
     pub(crate) parts: SplitBatch,
+    /// The encoded identity of the application (rule N11).
+    pub(crate) application: Option<Bytes>,
 }
 
 impl Preamble {
@@ -92,7 +96,8 @@ impl Preamble {
             configurations,
             contents,
         };
-        Self { head, sessions, omissions: Omissions::default(), parts: SplitBatch::default() }
+        let (omissions, parts) = Default::default();
+        Self { head, sessions, omissions, parts, application: None }
     }
 
     /// Restores `machine` from the rest of the image.
@@ -256,6 +261,7 @@ impl Head {
 /// A view of the replicated state at one slot, serialized piece by piece.
 pub(crate) struct Source {
     head: Option<Head>,
+    application: Option<Bytes>,
     omissions: Omissions,
     parts: SplitBatch,
     sessions: SessionTable,
@@ -266,9 +272,10 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) fn new(preamble: Preamble, view: CheckpointView) -> Self {
-        let Preamble { head, sessions, omissions, parts } = preamble;
+        let Preamble { head, sessions, omissions, parts, application } = preamble;
         Self {
             head: Some(head),
+            application,
             omissions,
             parts,
             sessions,
@@ -286,6 +293,9 @@ impl Source {
     fn next_of_preamble(&mut self, out: &mut BytesMut) -> bool {
         if let Some(head) = self.head.take() {
             head.put(out);
+            if let Some(application) = &self.application {
+                put_section(out, APPLICATION, application);
+            }
             if !self.omissions.is_empty() {
                 put_section(out, OMISSIONS, &self.omissions.encode());
             }
@@ -342,8 +352,10 @@ pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
     let mut sessions = SessionTable::restored(head.session_times);
     let mut omissions = Omissions::default();
     let mut parts = SplitBatch::default();
+    let mut application = None;
     loop {
         match read_section(image)? {
+            (APPLICATION, section) => application = Some(section),
             (OMISSIONS, section) => {
                 let decoded = Omissions::decode(section);
                 omissions = decoded.ok_or_else(|| {
@@ -365,7 +377,7 @@ pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
                 })?;
             }
             (MACHINE, section) if section.is_empty() => {
-                return Ok(Preamble { head, sessions, omissions, parts });
+                return Ok(Preamble { head, sessions, omissions, parts, application });
             }
             _ => {
                 return Err(malformed(
@@ -433,7 +445,7 @@ mod tests {
         let mut parts = SplitBatch::default();
         let part = quorate_consensus::batch::Part { total: 9, offset: 0, bytes: b"part" };
         parts.add(&part.to_batch().into());
-        Preamble { head, sessions, omissions, parts }
+        Preamble { head, sessions, omissions, parts, application: None }
     }
 
     #[test]
@@ -457,7 +469,7 @@ mod tests {
     fn an_image_is_read_back() {
         let image = image();
         let mut input = &image[..];
-        let Preamble { head: read, sessions, omissions, parts } =
+        let Preamble { head: read, sessions, omissions, parts, .. } =
             read_preamble(&mut input).unwrap();
         assert!(!parts.is_empty());
         assert!(omissions.is_executed((Slot(3), 3)) && !omissions.is_executed((Slot(3), 4)));

@@ -373,6 +373,13 @@ impl Handle {
         self.shared.stamp_ms.load(Ordering::Relaxed)
     }
 
+    /// The encoded [`crate::ApplicationIdentity`], for a client's handshake.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn application(&self) -> Bytes {
+        self.shared.application.clone()
+    }
+
     /// Whether the state machine is running a query right now.
     #[must_use]
     #[doc(hidden)]

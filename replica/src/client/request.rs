@@ -504,6 +504,8 @@ pub(crate) struct Shared {
     pub(crate) waker: Arc<dyn Wake>,
     /// See [`quorate_transport::Transport::buffer_pool`].
     pub(crate) buffer_pool: Option<Arc<BufferPool>>,
+    /// See [`crate::Handle::application`].
+    pub(crate) application: Bytes,
 }
 
 impl std::fmt::Debug for Shared {
@@ -523,9 +525,11 @@ impl Shared {
         waker: Arc<dyn Wake>,
         buffer_pool: Option<Arc<BufferPool>>,
         status: Status,
+        application: Bytes,
         options: &NodeOptions,
     ) -> Arc<Self> {
         Arc::new(Self {
+            application,
             batches: SharedBatches::new(buffer_pool.clone(), options.unstable.batch_bytes_max),
             requests: SegQueue::new(),
             quota: Quota::new(options.unstable.requests_max, options.command_bytes_max),

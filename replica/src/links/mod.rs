@@ -272,6 +272,7 @@ impl Links {
     pub(crate) fn identify(
         &mut self,
         identity: &Identity,
+        (protocol, application): (u16, Bytes),
         origin: Option<Origin>,
         core: Option<&Paxos>,
     ) {
@@ -281,8 +282,14 @@ impl Links {
                 Some(document) => Message::BootstrapRecord {
                     data_channel: channels.data_epoch,
                     document: document.clone(),
+                    application: application.clone(),
                 },
-                None => Message::Fresh { incarnation: identity.incarnation, origin },
+                None => Message::Fresh {
+                    incarnation: identity.incarnation,
+                    origin,
+                    protocol,
+                    application: application.clone(),
+                },
             };
             let transport = self.transport.as_mut();
             let vote = core.and_then(|core| core.vote_seen(channels.peer));
@@ -296,10 +303,15 @@ impl Links {
     }
 
     /// Sends our bootstrap record on an existing connection.
-    pub(crate) fn post_bootstrap_record(&mut self, to: NodeId, document: Bytes) {
+    pub(crate) fn post_bootstrap_record(
+        &mut self,
+        to: NodeId,
+        document: Bytes,
+        application: Bytes,
+    ) {
         if let Some(channels) = self.channels_of(to) {
             let data_channel = channels.data_epoch;
-            self.post(to, &Message::BootstrapRecord { data_channel, document });
+            self.post(to, &Message::BootstrapRecord { data_channel, document, application });
         }
     }
 

@@ -21,6 +21,7 @@ mod fast_path;
 mod fixtures;
 mod integrity;
 mod log;
+mod ownership;
 mod parts;
 mod requests;
 mod startup;
@@ -28,6 +29,7 @@ mod status;
 mod turn;
 
 pub use application::Task;
+pub(crate) use integrity::replay_check::ReplayCheck;
 pub use requests::sessions::GROUPS_MAX;
 pub use startup::error::NodeError;
 
@@ -44,10 +46,10 @@ use crate::status::stages::Stage;
 use application::Frozen;
 use fast_path::Path;
 use parts::{Parts, Running};
-use quorate_consensus::{BootstrapRecord, Member, Message, Nanos, NodeId, Paxos};
+use quorate_consensus::{BootstrapRecord, Message, Nanos, NodeId, Paxos};
 use quorate_pmem_log::{Log, Recovered};
 use quorate_transport::{Channel, Event, Transport, codec};
-use startup::bootstrap::Bootstrap;
+use startup::bootstrap::{Bootstrap, Candidate};
 use std::sync::Arc;
 use turn::CHECK_INTERVAL;
 
@@ -402,16 +404,17 @@ impl Node {
             self.parts.links.reuse(events);
         }
 
-        let Parts { links, log, .. } = &mut self.parts;
+        let Parts { links, log, ownership, env, .. } = &mut self.parts;
         if !links.is_identification_due() {
             return busy;
         }
         let identity = &log.recovered().identity;
+        let program = (env.options.protocol, ownership.for_handshakes());
         match &self.phase {
             Phase::Bootstrapping(bootstrap) => {
-                links.identify(identity, bootstrap.own_origin(), None)
+                links.identify(identity, program, bootstrap.own_origin(), None)
             }
-            Phase::Running { core, .. } => links.identify(identity, None, Some(core)),
+            Phase::Running { core, .. } => links.identify(identity, program, None, Some(core)),
         }
         busy
     }
@@ -493,16 +496,18 @@ impl Node {
     fn on_message(&mut self, from: NodeId, message: Message) {
         let now = self.parts.env.now();
         match message {
-            Message::Fresh { incarnation, origin } => {
-                let Parts { links, log, .. } = &mut self.parts;
+            Message::Fresh { application, .. } | Message::BootstrapRecord { application, .. }
+                if !self.accept_application(from, &application) => {}
+            Message::Fresh { incarnation, origin, protocol, .. } => {
+                let Parts { links, log, ownership, .. } = &mut self.parts;
                 if let Some(document) = log.recovered().identity.bootstrap_record.clone() {
-                    links.post_bootstrap_record(from, document);
+                    links.post_bootstrap_record(from, document, ownership.for_handshakes());
                 } else if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
-                    bootstrap.on_fresh(now, Member { node: from, incarnation }, origin);
+                    bootstrap.on_fresh(now, from, Candidate { incarnation, origin, protocol });
                 }
             }
             Message::Init { cluster } => self.create_cluster(cluster),
-            Message::BootstrapRecord { data_channel, document } => {
+            Message::BootstrapRecord { data_channel, document, .. } => {
                 self.on_bootstrap_record(from, data_channel, document)
             }
             Message::ClientAddress { address } => {
@@ -526,6 +531,9 @@ impl Node {
 
     /// Fails all requests when the replica's thread exits.
     pub(crate) fn stop(&mut self) {
+        if let Some(mut running) = self.running() {
+            running.record_replies();
+        }
         let Parts { clients, checkpoints, inbox, env, .. } = &mut self.parts;
         clients.fail_all(&Reason::Stopped);
         if let Some(request) = clients.members.take() {

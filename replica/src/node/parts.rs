@@ -6,8 +6,10 @@ use crate::node::application::Application;
 use crate::node::checkpoints::Checkpoints;
 use crate::node::environment::Environment;
 use crate::node::integrity::divergence::Divergence;
+use crate::node::integrity::replay_check::ReplayCheck;
 use crate::node::integrity::scrub::Scrub;
 use crate::node::log::ReplicaLog;
+use crate::node::ownership::Ownership;
 use crate::node::requests::availability::{BusyTimer, Monitor};
 use crate::node::requests::batcher::Batcher;
 use crate::node::requests::clients::Clients;
@@ -29,6 +31,8 @@ pub(crate) struct Parts {
     pub(crate) checkpoints: Checkpoints,
     pub(crate) scrub: Scrub,
     pub(crate) divergence: Divergence,
+    pub(crate) replay_check: ReplayCheck,
+    pub(crate) ownership: Ownership,
     pub(crate) inbox: Inbox,
     pub(crate) batcher: Batcher,
     pub(crate) monitor: Monitor,

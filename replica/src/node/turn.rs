@@ -119,7 +119,9 @@ impl Running<'_> {
         self.fetch_snapshot();
         self.record_log_start();
         self.continue_scrub();
+        self.follow_activation();
         self.exchange_digests();
+        self.record_replies();
         self.request_comparison();
         self.parts.links.reset_unidentified(now);
         self.parts.links.free_idle_buffers(now);
@@ -563,6 +565,7 @@ impl Parts {
             && self.log.is_idle()
             && self.checkpoints.is_idle(applied)
             && self.divergence.digests.is_idle()
+            && !self.replay_check.is_due(self.replies_to_record())
             && self.divergence.agreement != Agreement::Rebuilding
             && self.application.is_idle()
             && self.links.are_idle()

@@ -2,7 +2,8 @@
 
 use crate::checkpoint::{Contents, IMAGE_PIECE_BYTES, OpenSnapshot, StoredPosition};
 use crate::state::durable::Durable;
-use quorate_consensus::Slot;
+use crate::state::state_machine::AnyStateMachine;
+use quorate_consensus::{PROTOCOL_NAMED_DATA, Slot};
 use quorate_pmem_log::BLOCK_BYTES;
 use std::io::{self, Write};
 
@@ -27,6 +28,9 @@ impl Durable {
         };
         let mut preamble = StoredPosition::stored_in(&mut self)?.ok_or_else(is_new)?.preamble;
         preamble.head.contents = Contents::Files;
+        if preamble.head.configurations.latest().protocol >= PROTOCOL_NAMED_DATA {
+            preamble.application = Some(self.identity().encode());
+        }
         let slot = preamble.head.id.slot;
         let mut snapshot = OpenSnapshot::open(preamble, self.machine().snapshot()?)?;
 

@@ -6,6 +6,7 @@
 //! explains what may be lost.
 
 use crate::checkpoint::read_head;
+use crate::node::ReplayCheck;
 use bytes::Bytes;
 use quorate_consensus::{
     Ballot, BootstrapRecord, Configuration, Configurations, Entry, Incarnation, LostCluster,
@@ -114,7 +115,7 @@ struct Survivor {
     interrupted: Option<LostCluster>,
     origin: Option<Origin>,
     /// The application version that the cluster began with.
-    first_version: u32,
+    first_configuration: Configuration,
     /// Every slot up to this one is known to be chosen.
     certain: Slot,
     /// First usable slot of the log.
@@ -179,7 +180,7 @@ impl Survivor {
             cluster: interrupted.map_or(record.cluster, |lost| lost.cluster),
             interrupted,
             origin: record.origin,
-            first_version: record.configuration.application_version,
+            first_configuration: record.configuration.clone(),
             certain,
             log_from,
             last: interrupted.map_or(recovered.last_slot, |lost| lost.last),
@@ -507,7 +508,7 @@ impl Recovery {
             ballot_min: self.ballot_min,
         };
         let Self { first, configuration, values, promised, newest_id, latest, .. } = self;
-        let Survivor { log: reader, certain, origin, first_version, .. } = first;
+        let Survivor { log: reader, certain, origin, first_configuration, .. } = first;
         let directory = reader.directory();
         let identity = reader.recovered().identity.clone();
         let last_slot = reader.recovered().last_slot;
@@ -535,10 +536,7 @@ impl Recovery {
         let voters = vec![Member { node, incarnation }];
         let record = BootstrapRecord {
             cluster,
-            configuration: Configuration {
-                application_version: first_version,
-                ..Configuration::of_voters(1, voters.clone())
-            },
+            configuration: Configuration { voters: voters.clone(), ..first_configuration },
             recovered_from: Some(lost),
             origin,
         };
@@ -546,11 +544,12 @@ impl Recovery {
 
         let addresses = configuration.addresses.into_iter().filter(|at| at.node == node).collect();
         // The state may already depend on the active versions, so they carry over (rules V2, V4).
-        let Configuration { protocol, application_version, .. } = latest;
+        let Configuration { protocol, application_version, is_unversioned, .. } = latest;
         let single = Configuration {
             id: newest_id + 1,
             protocol,
             application_version,
+            is_unversioned,
             addresses,
             ..Configuration::of_voters(1, voters)
         };
@@ -684,6 +683,14 @@ impl Writer {
             }
             appended => appended.map(drop).map_err(error),
         }
+    }
+
+    /// Removes the record of earlier replies, which a change to a chosen value makes wrong.
+    pub(crate) fn forget_replies(&self) -> Result<(), RecoverError> {
+        ReplayCheck::remove(&*self.log.shared_medium()).map_err(|error| RecoverError::Unfit {
+            directory: self.directory.clone(),
+            what: format!("cannot remove the file `replies`: {error}"),
+        })
     }
 
     pub(crate) fn sync(&mut self) -> Result<(), RecoverError> {

@@ -9,6 +9,8 @@
 //! a wrong state.
 
 use crate::checkpoint::{self, Head, Source, read_head, read_preamble};
+use crate::identity::stored::check_log;
+use crate::node::NodeError;
 use crate::state::replicated_state::{AppliedCommands, Outcomes, ReplicatedState, is_supported};
 use crate::state::state_machine::AnyStateMachine;
 use bytes::BytesMut;
@@ -64,6 +66,9 @@ pub enum ReplayError {
         /// The state machine's error.
         source: io::Error,
     },
+    /// The directory belongs to another application, or to a release with incompatible types.
+    #[error(transparent)]
+    Application(NodeError),
     /// The state machine is a [`crate::Durable`].
     #[error("a durable state machine cannot be replayed; open its storage directly instead")]
     Durable,
@@ -354,6 +359,8 @@ impl<M: AnyStateMachine> Replay<M> {
             recovered.identity.bootstrap_record.as_ref().ok_or(ReplayError::NotBootstrapped)?;
         let record = BootstrapRecord::decode(record).ok_or(ReplayError::BootstrapRecord)?;
 
+        let application = check_log(&log, &machine).map_err(ReplayError::Application)?;
+
         let store = log.checkpoints().map_err(ReplayError::Checkpoints)?;
         let contents = Contents::of(&store, &log);
         let chosen = contents.chosen;
@@ -397,7 +404,8 @@ impl<M: AnyStateMachine> Replay<M> {
 
         let supported = machine.methods().versions().into();
         let mut state = ReplicatedState::new(Box::new(machine), supported);
-        state.version = record.configuration.application_version;
+        state.begin(&record);
+        state.application = Some(application.encode());
         let mut replay = Self {
             log,
             record,

@@ -27,6 +27,8 @@
 
 use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Head, Preamble, Source, read_head, read_preamble};
+use crate::identity::stored::check_image;
+use crate::identity::unnamed::read_prefix;
 use crate::state::state_machine::AnyStateMachine;
 use bytes::{Buf, BytesMut};
 use quorate_consensus::{Configuration, Configurations, Incarnation, Member, NodeId, Slot};
@@ -164,6 +166,10 @@ pub fn check_backup(
 ) -> Result<(CheckpointId, u64), RestoreError> {
     let mut image = BlockStream::new(backup).map_err(RestoreError::Backup)?;
     let preamble = read_preamble(&mut image).map_err(RestoreError::Backup)?;
+    let prefix = read_prefix(&mut image).map_err(RestoreError::Backup)?;
+    check_image(preamble.application.as_deref(), &prefix, &machine.identity(), "the backup")
+        .map_err(|mismatch| RestoreError::Backup(mismatch.into()))?;
+    let mut image = Read::chain(&prefix[..], image);
     preamble.restore(machine, &mut image).map_err(RestoreError::Backup)?;
     Ok((preamble.head.id, preamble.head.machine_time_ms()))
 }

@@ -86,6 +86,7 @@ impl Skip {
     /// See [`RecoverError`].
     pub fn carry_out(self) -> Result<(), RecoverError> {
         let mut writer = Writer::open(&self.directory, self.medium, self.node, open_log)?;
+        writer.forget_replies()?;
         let skipped = Entry { value: remainder(&self.entry.value), ..self.entry };
         writer.append(&Record::Entry(skipped), self.commit_slot)?;
         writer.sync()?;

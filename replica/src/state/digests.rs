@@ -87,6 +87,17 @@ impl Digests {
         self.diverged_at = Some(slot);
     }
 
+    /// The newest digest up to `slot` that a replay is sure to reproduce, or the default if we have
+    /// none. Once replicas differ, that is only one that a majority has confirmed.
+    pub(crate) fn reproducible(&self, slot: Slot) -> Sample {
+        let is_disputed =
+            self.diverged_at().is_some() || self.peers.values().any(|peer| peer.differs.is_some());
+        let slot =
+            slot.min(if is_disputed { self.advertised_confirmation().slot } else { self.last });
+        let digest = digest_at(&self.history, self.last, slot).filter(|_| slot > Slot::ZERO);
+        digest.map_or_else(Sample::default, |digest| Sample { slot, digest })
+    }
+
     /// The next slot was applied.
     pub(crate) fn push(&mut self, Sample { slot, digest }: Sample, now: Nanos) {
         if self.history.len() == HISTORY_MAX {

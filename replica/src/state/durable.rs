@@ -19,6 +19,7 @@
 //!   [`Durable`] adapts it to [`StateMachine`], so there is only one code path for commands.
 
 use crate::checkpoint::view::CheckpointView;
+use crate::identity::{ApplicationIdentity, MachineKind};
 use crate::state::files::{ReceivedFiles, SnapshotFile, unpack_files};
 use crate::state::guard::guard_io;
 use crate::state::state_machine::{AnyStateMachine, AnyView, Context, StateMachine, no_view};
@@ -131,6 +132,11 @@ pub trait DurableStateMachine: Send + 'static {
         1..=1
     }
 
+    /// See [`StateMachine::application_name`].
+    fn application_name(&self) -> Option<&'static str> {
+        None
+    }
+
     /// See [`StateMachine::next_deadline_ms`]. It is called after each batch, so cache the value.
     fn next_deadline_ms(&self) -> Option<u64> {
         None
@@ -186,6 +192,10 @@ pub struct Durable(Adapter);
 /// Lets the replica apply commands to both kinds of state machine with the same code.
 struct Adapter {
     machine: Box<dyn DurableStateMachine>,
+    /// Empty for a boxed state machine.
+    type_name: &'static str,
+    /// See [`Durable::with_identity`].
+    identity: Option<ApplicationIdentity>,
     /// The first error from `apply` or `query`, which [`StateMachine`] has no way to return. No
     /// method is called after it, and the task that hit it has no result.
     error: OnceCell<io::Error>,
@@ -199,7 +209,16 @@ impl Durable {
     /// Wraps `machine`. Its storage must either be new, or have been used with this replica's data
     /// directory.
     pub fn new(machine: impl DurableStateMachine) -> Self {
-        Self::from(Box::new(machine) as Box<dyn DurableStateMachine>)
+        let type_name = std::any::type_name_of_val(&machine);
+        let Self(adapter) = Self::from(Box::new(machine) as Box<dyn DurableStateMachine>);
+        Self(Adapter { type_name, ..adapter })
+    }
+
+    /// Lets the C API identify its user's state machine instead of its own.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_identity(self, identity: ApplicationIdentity) -> Self {
+        Self(Adapter { identity: Some(identity), ..self.0 })
     }
 
     /// Lets the C API report how many bytes of its next snapshot are written, so that the receiver
@@ -244,6 +263,8 @@ impl From<Box<dyn DurableStateMachine>> for Durable {
     fn from(machine: Box<dyn DurableStateMachine>) -> Self {
         Self(Adapter {
             machine,
+            type_name: "",
+            identity: None,
             error: OnceCell::new(),
             syncer: OnceCell::new(),
             sync_error: Arc::default(),
@@ -269,6 +290,11 @@ impl AnyStateMachine for Durable {
 
     fn as_durable(&mut self) -> Option<&mut Durable> {
         Some(self)
+    }
+
+    fn identity(&self) -> ApplicationIdentity {
+        let of_type = || ApplicationIdentity::of(&self.0, MachineKind::Durable, self.0.type_name);
+        self.0.identity.clone().unwrap_or_else(of_type)
     }
 }
 
@@ -325,6 +351,10 @@ impl StateMachine for Adapter {
 
     fn versions(&self) -> RangeInclusive<u32> {
         self.machine.versions()
+    }
+
+    fn application_name(&self) -> Option<&'static str> {
+        self.machine.application_name()
     }
 
     /// Returns the view for a marker, which contains none of the state. The log is trimmed up to a

@@ -53,6 +53,7 @@ macro_rules! implement {
                 fn next_deadline_ms(&self) -> Option<u64>;
                 fn view(&self) -> io::Result<AnyView>;
                 fn versions(&self) -> RangeInclusive<u32>;
+                fn application_name(&self) -> Option<&'static str>;
                 fn checkpoint_format(&self) -> Option<u32>;
             }
 
@@ -86,6 +87,7 @@ macro_rules! implement {
                 fn next_deadline_ms(&self) -> Option<u64>;
                 fn view(&self) -> io::Result<AnyView>;
                 fn versions(&self) -> RangeInclusive<u32>;
+                fn application_name(&self) -> Option<&'static str>;
             }
 
             forward! {

@@ -6,6 +6,7 @@ use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Contents, Head, Preamble};
 use crate::client::outcome::Reason;
 use crate::client::view::View;
+use crate::offline::restore::NO_CLUSTER;
 use crate::state::durable::Durable;
 use crate::state::guard::{guard, guard_io};
 use crate::state::omissions::Omissions;
@@ -23,8 +24,8 @@ use quorate_consensus::batch::{
 use quorate_consensus::checksum;
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, Payload, ReplyPayload, Slot, Value, ValueKind,
-    Versions, prng,
+    BootstrapRecord, Configuration, Configurations, PROTOCOL_NAMED_DATA, Payload, ReplyPayload,
+    Slot, Value, ValueKind, Versions, prng,
 };
 use quorate_pmem_log::CheckpointId;
 use std::io;
@@ -55,6 +56,8 @@ pub(crate) struct ReplicatedState<M: AnyStateMachine + ?Sized> {
     configuration: Option<(Slot, Configuration)>,
     /// The application version that is active after the applied slot.
     pub(crate) version: u32,
+    /// The encoded identity that checkpoints get.
+    pub(crate) application: Option<Bytes>,
     /// The application versions that `machine` supports.
     supported: Versions,
     /// Whether the value that was applied last contains [`CompareStates`].
@@ -144,7 +147,7 @@ pub(crate) struct AppliedCommands<'a> {
 }
 
 impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
-    /// The state before the first slot. Set `version` once the bootstrap record is known.
+    /// The state before the first slot. Call [`Self::begin`] once the bootstrap record is known.
     pub(crate) fn new(machine: Box<M>, supported: Versions) -> Self {
         Self {
             machine,
@@ -158,6 +161,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             limit: CommandLimit::default(),
             configuration: None,
             version: supported.oldest,
+            application: None,
             supported,
             is_compared: false,
             position: Position::default(),
@@ -167,8 +171,18 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         }
     }
 
+    /// Switches to the versions of a cluster's first configuration.
+    pub(crate) fn begin(&mut self, record: &BootstrapRecord) {
+        self.activate(&record.configuration);
+    }
+
+    fn activate(&mut self, configuration: &Configuration) {
+        self.version = configuration.application_version;
+        self.machine.set_unversioned(configuration.is_unversioned);
+    }
+
     /// Restores everything except the state machine from a checkpoint.
-    pub(crate) fn resume(&mut self, Preamble { head, sessions, omissions, parts }: Preamble) {
+    pub(crate) fn resume(&mut self, Preamble { head, sessions, omissions, parts, .. }: Preamble) {
         self.time_ms = head.time_ms;
         self.set_back_ms = head.set_back_ms;
         self.digest = head.id.digest;
@@ -178,12 +192,16 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         self.omissions = omissions;
         self.parts = parts;
         self.resume_configurations(&head.configurations);
+        if head.id.cluster == NO_CLUSTER {
+            // A restored cluster has application versions, even if its backup's cluster had none.
+            self.machine.set_unversioned(false);
+        }
     }
 
     /// Restores the configurations from a checkpoint.
     pub(crate) fn resume_configurations(&mut self, configurations: &Configurations) {
         self.configuration = Some((configurations.latest_slot(), configurations.latest().clone()));
-        self.version = configurations.latest().application_version;
+        self.activate(configurations.latest());
     }
 
     /// The configuration in force after the applied slot, in the cluster of `record`.
@@ -219,7 +237,13 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         // The next slot would do this first anyway, so the restored state behaves like this one.
         let mut sessions = self.sessions.clone();
         sessions.shrink();
-        Preamble { head, sessions, omissions: self.omissions.clone(), parts: self.parts.clone() }
+
+        // A marker is written with every commit, and never leaves its directory.
+        let is_named = contents != Contents::Marker
+            && head.configurations.latest().protocol >= PROTOCOL_NAMED_DATA;
+        let application = self.application.clone().filter(|_| is_named);
+        let (omissions, parts) = (self.omissions.clone(), self.parts.clone());
+        Preamble { head, sessions, omissions, parts, application }
     }
 
     /// Takes a view of the state machine, in the active version's format.
@@ -238,7 +262,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         if value.kind == ValueKind::Configuration
             && let Some(configuration) = Configuration::decode(&value.bytes)
         {
-            self.version = configuration.application_version;
+            self.activate(&configuration);
             self.configuration = Some((slot, configuration));
         }
     }

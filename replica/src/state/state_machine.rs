@@ -1,6 +1,7 @@
 //! The [`StateMachine`] trait, which applications implement.
 
 use crate::checkpoint::view::CheckpointView;
+use crate::identity::{ApplicationIdentity, MachineKind};
 use crate::state::durable::Durable;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Slot;
@@ -57,6 +58,7 @@ pub type Describer = fn(&[u8]) -> String;
 /// | for | implement |
 /// | --- | --- |
 /// | rolling upgrades | [`versions`](Self::versions) |
+/// | a name that doesn't depend on the type | [`application_name`](Self::application_name) |
 /// | leases and expiry | [`next_deadline_ms`](Self::next_deadline_ms), [`advance`](Self::advance) |
 /// | long reads that do not block commands | [`view`](Self::view) |
 /// | revisions or fencing tokens | [`enter_new_cluster`](Self::enter_new_cluster) |
@@ -108,6 +110,7 @@ pub type Describer = fn(&[u8]) -> String;
 ///         self.inner.restore(image, version)
 ///     }
 ///     fn versions(&self) -> RangeInclusive<u32> { self.inner.versions() }
+///     fn application_name(&self) -> Option<&'static str> { self.inner.application_name() }
 ///     fn next_deadline_ms(&self) -> Option<u64> { self.inner.next_deadline_ms() }
 ///     fn advance(&mut self, context: &Context) -> io::Result<()> { self.inner.advance(context) }
 ///     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
@@ -181,6 +184,16 @@ pub trait StateMachine: Send + 'static {
     /// whole procedure, including when you can drop an old version.
     fn versions(&self) -> RangeInclusive<u32> {
         1..=1
+    }
+
+    /// The name that data directories, backups, peers and clients know this application by. A
+    /// program with another name cannot use them.
+    ///
+    /// The default is the state machine's type name, without its module. If you rename the type,
+    /// return its old name here. Otherwise the name can only change with a new version, and a name
+    /// that was returned here never can.
+    fn application_name(&self) -> Option<&'static str> {
+        None
     }
 
     /// Returns the next time at which the state changes without a command, for example because a
@@ -282,6 +295,10 @@ impl StateMachine for Box<dyn StateMachine> {
         (**self).versions()
     }
 
+    fn application_name(&self) -> Option<&'static str> {
+        (**self).application_name()
+    }
+
     fn next_deadline_ms(&self) -> Option<u64> {
         (**self).next_deadline_ms()
     }
@@ -340,6 +357,22 @@ pub trait AnyStateMachine: Send + 'static {
     fn as_durable(&mut self) -> Option<&mut Durable> {
         None
     }
+
+    /// Identifies the application. Called at startup.
+    #[doc(hidden)]
+    fn identity(&self) -> ApplicationIdentity {
+        ApplicationIdentity::of(self.methods(), MachineKind::Raw, std::any::type_name::<Self>())
+    }
+
+    /// Returns false if `command` is certainly not one of this application's.
+    #[doc(hidden)]
+    fn can_decode(&self, _command: &[u8]) -> bool {
+        true
+    }
+
+    /// Says whether the next commands may include [`crate::UNVERSIONED_ACTIVATION`].
+    #[doc(hidden)]
+    fn set_unversioned(&mut self, _is_unversioned: bool) {}
 
     /// Names commands, unless the builder was given a function for that.
     #[doc(hidden)]

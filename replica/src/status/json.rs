@@ -55,6 +55,7 @@ mod tests {
         let member = Member { node: NodeId(1), incarnation: Incarnation(16) };
         let address = Address { node: NodeId(1), peer: "a:1".into(), client: "a:2".into() };
         let configuration = Configuration {
+            is_unversioned: false,
             id: 3,
             finalized: true,
             change_slot: Slot::ZERO,

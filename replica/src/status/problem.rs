@@ -105,6 +105,15 @@ pub enum Problem {
     )]
     StateMachineFailed { cause: String },
     #[error(
+        "replaying the log up to slot {slot} gave other replies than before the restart, so this \
+         replica has stopped executing commands. Its data is intact: start the previous release \
+         again. To change what a command does or replies, raise the application version, and keep \
+         the old behaviour while the context has an older one. If the program has not changed, its \
+         state machine is not deterministic. To accept the new results instead, stop the replica \
+         and delete {file}"
+    )]
+    ReplayDiffers { slot: Slot, file: String },
+    #[error(
         "the state machine's storage is unusable ({cause}). This replica has stopped executing \
          commands, and its log keeps growing. Fix the cause and restart the replica. If a \
          peer has the state, you can also restart it with empty storage"
@@ -167,6 +176,8 @@ pub enum Problem {
          list, then restart this replica"
     )]
     UnknownPeer { peer: NodeId },
+    #[error("this replica cannot form or join a cluster with replica {peer}: {cause}")]
+    OtherApplication { peer: NodeId, cause: String },
     #[error(
         "this data directory was restored from a backup, but the other replicas already form a \
          cluster that was not created from that backup. To use the backup, stop all of those \

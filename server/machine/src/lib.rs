@@ -256,6 +256,10 @@ impl AnyStateMachine for KvMachine {
         &mut self.0
     }
 
+    fn identity(&self) -> quorate::ApplicationIdentity {
+        quorate::ApplicationIdentity::of_server(*self.0.versions().end())
+    }
+
     fn default_describer(&self) -> Option<Describer> {
         Some(|command| quorate_store::command_name(command).to_ascii_uppercase())
     }

@@ -121,6 +121,8 @@ fn messages() -> Vec<Message> {
         Message::Fresh {
             incarnation: Incarnation(99),
             origin: Some(Origin { slot, digest: 5, protocol: 2, application_version: 1 }),
+            protocol: 3,
+            application: Bytes::from_static(b"application"),
         },
         Message::CopyRequest { slot },
         Message::VoteSeen { incarnation: Incarnation(99), ballot, slot },
@@ -137,6 +139,7 @@ fn messages() -> Vec<Message> {
         Message::BootstrapRecord {
             data_channel: Incarnation(9),
             document: Bytes::from_static(b"document"),
+            application: Bytes::from_static(b"application"),
         },
         Message::SnapshotRequest {
             at_least: Slot(7),

@@ -224,13 +224,17 @@ impl Cursor {
                 state_digest: self.u64()?,
                 state_format: self.u32()?,
             },
-            kind::FRESH => {
-                Message::Fresh { incarnation: Incarnation(self.u64()?), origin: self.origin()? }
-            }
+            kind::FRESH => Message::Fresh {
+                incarnation: Incarnation(self.u64()?),
+                origin: self.origin()?,
+                protocol: self.u16()?,
+                application: self.rest(),
+            },
             kind::INIT => Message::Init { cluster: self.u64()? },
             kind::BOOTSTRAP_RECORD => Message::BootstrapRecord {
                 data_channel: Incarnation(self.u64()?),
-                document: self.rest(),
+                document: self.sized()?,
+                application: self.rest(),
             },
             kind::CLIENT_ADDRESS => Message::ClientAddress { address: self.rest() },
             kind::GOODBYE => Message::Goodbye { to: self.node()?, reason: self.rest() },
@@ -300,6 +304,16 @@ impl Cursor {
     fn node(&mut self) -> Result<NodeId, DecodeError> {
         let bytes = self.take(2)?;
         Ok(NodeId(u16::from_le_bytes([bytes[0], bytes[1]])))
+    }
+
+    fn u16(&mut self) -> Result<u16, DecodeError> {
+        self.take(2).map(|bytes| u16::from_le_bytes([bytes[0], bytes[1]]))
+    }
+
+    /// Reads bytes that follow their length.
+    fn sized(&mut self) -> Result<Bytes, DecodeError> {
+        let length = self.u32()? as usize;
+        self.take(length).map(Bytes::copy_from_slice)
     }
 
     fn u32(&mut self) -> Result<u32, DecodeError> {

@@ -63,10 +63,12 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::ReadIndex { .. } | Message::CopyRequest { .. } | Message::Init { .. } => 8,
         Message::Copies { .. } => 4,
         Message::VoteSeen { .. } => 24,
-        Message::Fresh { .. } => 32,
+        Message::Fresh { application, .. } => 34 + application.len(),
         Message::Digest { .. } => 52,
         Message::ReadIndexReply { .. } => 25,
-        Message::BootstrapRecord { document, .. } => 8 + document.len(),
+        Message::BootstrapRecord { document, application, .. } => {
+            12 + document.len() + application.len()
+        }
         Message::ClientAddress { address } => address.len(),
         Message::Goodbye { reason, .. } => 2 + reason.len(),
         Message::MembersRequest { change, .. } => {
@@ -188,18 +190,22 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             }
             into.put_u32_le(*state_format);
         }
-        Message::Fresh { incarnation, origin } => {
+        Message::Fresh { incarnation, origin, protocol, application } => {
             // Slot 0 stands for an empty directory.
             into.put_u64_le(incarnation.0);
             into.put_u64_le(origin.map_or(0, |origin| origin.slot.0));
             into.put_u64_le(origin.map_or(0, |origin| origin.digest));
             into.put_u32_le(origin.map_or(0, |origin| origin.protocol.into()));
             into.put_u32_le(origin.map_or(0, |origin| origin.application_version));
+            into.put_u16_le(*protocol);
+            into.put_slice(application);
         }
         Message::Init { cluster } => into.put_u64_le(*cluster),
-        Message::BootstrapRecord { data_channel, document } => {
+        Message::BootstrapRecord { data_channel, document, application } => {
             into.put_u64_le(data_channel.0);
+            into.put_u32_le(document.len() as u32);
             into.put_slice(document);
+            into.put_slice(application);
         }
         Message::ClientAddress { address } => into.put_slice(address),
         Message::SnapshotRequest { at_least, slot, digest, first, bytes_max, may_prepare } => {

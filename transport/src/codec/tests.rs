@@ -111,13 +111,16 @@ fn messages() -> impl Strategy<Value = Message> {
                     protocol,
                     application_version: word as u32,
                 }),
+                protocol: word as u16,
+                application: word.to_string().into(),
             }
         ),
         any::<u64>().prop_map(|cluster| Message::Init { cluster }),
         blobs().prop_map(|address| Message::ClientAddress { address }),
         (any::<u64>(), blobs()).prop_map(|(epoch, document)| Message::BootstrapRecord {
             data_channel: Incarnation(epoch),
-            document
+            document,
+            application: epoch.to_string().into(),
         }),
         (any::<u16>(), blobs())
             .prop_map(|(to, reason)| Message::Goodbye { to: NodeId(to), reason }),

@@ -7,6 +7,7 @@ use super::state::UnsupportedProtocol;
 use super::task::{Frozen, Task, Work};
 use crate::checkpoint::{Contents, Job, StoredPosition};
 use crate::node::integrity::divergence::Agreement;
+use crate::node::integrity::replay_check::replay_problem;
 use crate::node::parts::{Parts, Running};
 use crate::node::requests::reads::Read;
 use crate::node::requests::sessions::Moment;
@@ -157,9 +158,27 @@ impl Running<'_> {
     /// Takes the state machine back after [`Task::run`], and replies to clients. Returns the result
     /// of a task that took a view or a snapshot.
     pub(crate) fn complete(&mut self, task: Task) -> Option<Frozen> {
-        let Parts { application, batcher, checkpoints, clients, env, log, metrics, .. } =
-            self.parts;
-        let (work, started_at) = match application.finish(task, self.core, env.now()) {
+        let Parts {
+            application,
+            batcher,
+            checkpoints,
+            clients,
+            env,
+            log,
+            metrics,
+            replay_check,
+            ..
+        } = self.parts;
+        let finished = application.finish(task, self.core, env.now()).and_then(|finished| {
+            let digest = application.summary().digest;
+            match finished.0 {
+                Work::Apply(slot) if !replay_check.on_applied(Sample { slot, digest }) => {
+                    Err(replay_problem(slot, log.get()))
+                }
+                _ => Ok(finished),
+            }
+        });
+        let (work, started_at) = match finished {
             Ok(finished) => finished,
             Err(problem) => {
                 self.parts.fail_application(problem);
@@ -287,8 +306,10 @@ impl Running<'_> {
     /// Marks reads as ready once their slot is applied.
     fn release_reads(&mut self) {
         let applied = self.core.applied_slot();
-        self.parts.metrics.counters.stale_reads +=
-            self.parts.clients.reads.release_bounded(applied);
+        if self.parts.replay_check.allows_reads(self.core.commit_slot()) {
+            self.parts.metrics.counters.stale_reads +=
+                self.parts.clients.reads.release_bounded(applied);
+        }
 
         while let Some(confirmed) = self.core.poll_read() {
             self.parts.clients.reads.confirm(confirmed);

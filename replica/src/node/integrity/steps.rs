@@ -11,9 +11,21 @@ use crate::state::digests::Sample;
 use quorate_consensus::{Ballot, Incarnation, Nanos, NodeId, Slot};
 use quorate_pmem_log::Durability;
 
+impl Parts {
+    /// The digest up to which a restart can replay without a quorum, and the newest one.
+    pub(crate) fn replies_to_record(&self) -> [Sample; 2] {
+        [self.log.get().commit_slot(), Slot(u64::MAX)]
+            .map(|slot| self.divergence.digests.reproducible(slot))
+    }
+}
+
 impl Running<'_> {
     /// Sends this replica's digests if they are due, and acts on the result of the comparison.
     pub(crate) fn exchange_digests(&mut self) {
+        // Replicas that replay wrongly in the same way must not outvote one that is right.
+        if !self.parts.replay_check.is_done() {
+            return;
+        }
         let members = self.core.configurations().latest();
         if let Some(message) = self.parts.divergence.digests.poll_message(
             self.core.node(),
@@ -29,7 +41,9 @@ impl Running<'_> {
 
     pub(crate) fn on_digests(&mut self, from: NodeId, newest: Sample, confirmed: Sample) {
         self.parts.divergence.digests.on_samples(from, newest, confirmed, self.parts.env.now());
-        self.stop_if_diverged();
+        if self.parts.replay_check.is_done() {
+            self.stop_if_diverged();
+        }
     }
 
     /// Restores a divergence that was recorded before the restart. The replica only serves again
@@ -44,6 +58,12 @@ impl Running<'_> {
             }
             self.stop_if_diverged();
         }
+    }
+
+    /// Stores the digests that the next start must reproduce (rule D5).
+    pub(crate) fn record_replies(&mut self) {
+        let samples = self.parts.replies_to_record();
+        self.parts.replay_check.record(self.parts.log.get(), self.record.cluster, samples);
     }
 
     fn stop_if_diverged(&mut self) {
@@ -92,6 +112,7 @@ impl Running<'_> {
 
     /// The state was restored from a checkpoint with this digest.
     pub(crate) fn on_state_replaced(&mut self, sample: Sample) {
+        self.parts.replay_check.on_state_replaced(sample.slot);
         if self.parts.divergence.on_state_replaced(sample) {
             tracing::info!(
                 slot = %sample.slot,

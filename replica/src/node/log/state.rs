@@ -288,9 +288,24 @@ impl ReplicaLog {
     }
 
     /// Durably records which cluster this replica belongs to.
-    pub(crate) fn set_bootstrap_record(&mut self, document: Bytes) -> Result<(), LogError> {
+    pub(crate) fn set_bootstrap_record(
+        &mut self,
+        document: Bytes,
+        format: u32,
+    ) -> Result<(), LogError> {
+        self.log.migrate(format)?;
         self.log.set_bootstrap_record(document.clone())?;
         self.recovered.identity.bootstrap_record = Some(document);
+        Ok(())
+    }
+
+    /// Raises the log's format to at least `format` (rule V6).
+    pub(crate) fn migrate(&mut self, format: u32) -> Result<(), LogError> {
+        let from = self.log.format();
+        if format > from {
+            self.log.migrate(format)?;
+            tracing::info!(from, to = format, "migrated the log; older releases cannot open it");
+        }
         Ok(())
     }
 

@@ -52,6 +52,7 @@ impl Running<'_> {
                 log_shortage: log.shortage(),
                 leads: self.core.own_ballot(),
                 privileged: env.options.internal.privileged,
+                is_unversioned: self.core.configurations().latest().is_unversioned,
             };
             let quota = &env.shared.quota;
             if inbox.has_writes() {

@@ -10,6 +10,7 @@ use crate::client::local_client::{Callers, LocalClient};
 use crate::client::operations::{Init, Operation};
 use crate::client::outcome::Reason;
 use crate::client::request::{BatchKey, Body, Quota, Request, Shared};
+use crate::identity::unnamed::UNVERSIONED_ACTIVATION;
 use crate::node::requests::sessions::{Expiry, Sessions, parse_group};
 use crate::state::guard::guard;
 use crate::state::state_machine::CommandFilter;
@@ -43,9 +44,16 @@ pub(crate) struct Conditions<'a> {
     pub(crate) leads: Option<Ballot>,
     /// Recognizes commands that remote clients may not send.
     pub(crate) privileged: Option<CommandFilter>,
+    /// Whether a command can still activate an application version.
+    pub(crate) is_unversioned: bool,
 }
 
 impl Conditions<'_> {
+    fn is_privileged(&self, command: &[u8]) -> bool {
+        self.is_unversioned && command.starts_with(UNVERSIONED_ACTIVATION)
+            || self.privileged.is_some_and(|is_privileged| is_privileged(command))
+    }
+
     /// Why commands are rejected. A full log rejects them before they get a sequence number.
     #[inline]
     fn refusal_of_write(&self, body: &Body) -> Option<Reason> {
@@ -66,8 +74,8 @@ impl Conditions<'_> {
                 let mut rest = group.commands;
                 let mut commands = std::iter::from_fn(|| take_item(&mut rest));
                 if group.header.session != CONTROL_SESSION
-                    && let Some(is_privileged) = self.privileged
-                    && guard(|| commands.any(is_privileged)).unwrap_or(true)
+                    && (self.privileged.is_some() || self.is_unversioned)
+                    && guard(|| commands.any(|it| self.is_privileged(it))).unwrap_or(true)
                 {
                     return Some(Reason::Privileged);
                 }
@@ -343,6 +351,7 @@ mod tests {
         log_shortage: None,
         leads: None,
         privileged: None,
+        is_unversioned: false,
     };
 
     struct Replica {

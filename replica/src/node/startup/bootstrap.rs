@@ -16,8 +16,10 @@ use crate::client::operations::{Init, Initialized};
 use crate::client::outcome::{Failure, Reason};
 use crate::options::nanos;
 use crate::status::Problem;
+use bytes::Bytes;
 use quorate_consensus::{
     BootstrapRecord, Configuration, Incarnation, Member, Message, Nanos, NodeId, Origin,
+    PROTOCOL_NAMED_DATA,
 };
 use std::collections::BTreeMap;
 
@@ -27,6 +29,16 @@ const ANNOUNCE_INTERVAL: Nanos = Nanos::from_millis(100);
 /// The maximum number of init requests that may wait on one replica.
 const INIT_REQUESTS_MAX: usize = 64;
 
+/// What a replica without a bootstrap record announces.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Candidate {
+    pub(crate) incarnation: Incarnation,
+    /// The backup in its directory, if any.
+    pub(crate) origin: Option<Origin>,
+    /// The newest protocol version that it supports.
+    pub(crate) protocol: u16,
+}
+
 /// A replica without a bootstrap record.
 #[derive(Debug)]
 pub(crate) struct Bootstrap {
@@ -34,8 +46,8 @@ pub(crate) struct Bootstrap {
     members: Vec<NodeId>,
     /// The application version of a cluster that this replica creates without a backup.
     first_version: u32,
-    /// Connected members that have no record, each with the backup in its directory.
-    fresh: BTreeMap<NodeId, (Incarnation, Option<Origin>)>,
+    /// Connected members that have no record.
+    fresh: BTreeMap<NodeId, Candidate>,
     /// Peers that have connected to this replica although its options do not list them.
     pub(crate) unknown_peers: Vec<NodeId>,
     /// When the last member or unknown peer appeared. The grace period restarts at that point,
@@ -58,18 +70,18 @@ struct InitRequest {
 }
 
 impl Bootstrap {
-    /// `members` includes this replica. `origin` is the backup in its directory, if any.
+    /// `members` includes this replica, `node`.
     pub(crate) fn new(
-        own: Member,
-        origin: Option<Origin>,
+        node: NodeId,
+        own: Candidate,
         first_version: u32,
         members: Vec<NodeId>,
     ) -> Self {
         Self {
             first_version,
-            node: own.node,
+            node,
             members,
-            fresh: BTreeMap::from([(own.node, (own.incarnation, origin))]),
+            fresh: BTreeMap::from([(node, own)]),
             unknown_peers: Vec::new(),
             changed_at: Nanos(0),
             refusal: None,
@@ -80,13 +92,12 @@ impl Bootstrap {
 
     /// The backup in this replica's directory, if any.
     pub(crate) fn own_origin(&self) -> Option<Origin> {
-        self.fresh[&self.node].1
+        self.fresh[&self.node].origin
     }
 
     /// A peer announced that it has no bootstrap record.
-    pub(crate) fn on_fresh(&mut self, now: Nanos, from: Member, origin: Option<Origin>) {
-        let disk = (from.incarnation, origin);
-        if self.members.contains(&from.node) && self.fresh.insert(from.node, disk) != Some(disk) {
+    pub(crate) fn on_fresh(&mut self, now: Nanos, from: NodeId, candidate: Candidate) {
+        if self.members.contains(&from) && self.fresh.insert(from, candidate) != Some(candidate) {
             self.changed_at = now;
         }
     }
@@ -117,7 +128,7 @@ impl Bootstrap {
         {
             return Some(problem.clone());
         }
-        let mut backups = self.fresh.iter().filter_map(|(node, disk)| Some((*node, disk.1?)));
+        let mut backups = self.fresh.iter().filter_map(|(node, it)| Some((*node, it.origin?)));
         let (one, first) = backups.next()?;
         let (other, _) = backups.find(|(_, origin)| *origin != first)?;
         Some(Problem::BackupsDiffer { one, other, own: self.own_origin().map(|own| own.slot) })
@@ -143,17 +154,24 @@ impl Bootstrap {
         if self.obstacle(now).is_some() || !self.missing().is_empty() {
             return None;
         }
-        let voters = self.fresh.iter().map(|(&node, disk)| Member { node, incarnation: disk.0 });
+        let voters =
+            self.fresh.iter().map(|(&node, it)| Member { node, incarnation: it.incarnation });
         let voters: Vec<Member> = voters.collect();
 
         // The incarnations are random, so a hash of them identifies these disks.
         let cluster = voters.iter().fold(0x51ab_3ad5_5c8e_27d1_u64, |hash, member| {
             (hash ^ member.incarnation.0).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
         });
-        let origin = self.fresh.values().find_map(|disk| disk.1);
+        let origin = self.fresh.values().find_map(|it| it.origin);
         let mut configuration = Configuration::of_voters(1, voters);
         configuration.application_version =
             origin.map_or(self.first_version, |origin| origin.application_version);
+
+        // Older releases read the record only if it starts with their first protocol version.
+        let protocol = self.fresh.values().map(|it| it.protocol).min();
+        if let Some(protocol @ PROTOCOL_NAMED_DATA..) = protocol {
+            configuration.protocol = protocol;
+        }
         Some(BootstrapRecord { cluster: cluster | 1, configuration, recovered_from: None, origin })
     }
 
@@ -236,13 +254,13 @@ impl Bootstrap {
     }
 
     /// The announcement to all peers, if it is due.
-    pub(crate) fn announcement(&mut self, now: Nanos) -> Option<Message> {
+    pub(crate) fn announcement(&mut self, now: Nanos, application: Bytes) -> Option<Message> {
         if now < self.announce_at {
             return None;
         }
         self.announce_at = now + ANNOUNCE_INTERVAL;
-        let (incarnation, origin) = self.fresh[&self.node];
-        Some(Message::Fresh { incarnation, origin })
+        let Candidate { incarnation, origin, protocol } = self.fresh[&self.node];
+        Some(Message::Fresh { incarnation, origin, protocol, application })
     }
 }
 
@@ -265,11 +283,16 @@ mod tests {
         Member { node: NodeId(node), incarnation: Incarnation(u64::from(node) * 11) }
     }
 
+    fn candidate(node: u16, origin: Option<Origin>) -> Candidate {
+        Candidate { incarnation: member(node).incarnation, origin, protocol: PROTOCOL_NAMED_DATA }
+    }
+
     /// Replica `node` of three, after all have announced themselves.
     fn complete(node: u16) -> Bootstrap {
-        let mut bootstrap = Bootstrap::new(member(node), None, 1, (1..=3).map(NodeId).collect());
+        let mut bootstrap =
+            Bootstrap::new(NodeId(node), candidate(node, None), 1, (1..=3).map(NodeId).collect());
         for other in [1, 2, 3, 9] {
-            bootstrap.on_fresh(NOW, member(other), None);
+            bootstrap.on_fresh(NOW, NodeId(other), candidate(other, None));
         }
         bootstrap
     }
@@ -285,8 +308,17 @@ mod tests {
         assert_eq!(first.record_to_write(NOW, record.cluster).as_ref(), Some(&record));
         first.on_down(NodeId(3));
         assert_eq!(first.record_to_write(NOW, record.cluster), None);
-        first.on_fresh(NOW, Member { incarnation: Incarnation(34), ..member(3) }, None);
+        first.on_fresh(NOW, NodeId(3), candidate(4, None));
         assert_eq!(first.record_to_write(NOW, record.cluster), None);
+    }
+
+    // Rule V2.
+    #[test]
+    fn every_member_supports_the_first_protocol() {
+        let mut first = complete(1);
+        assert_eq!(first.record(NOW).unwrap().configuration.protocol, PROTOCOL_NAMED_DATA);
+        first.on_fresh(NOW, NodeId(3), Candidate { protocol: 2, ..candidate(3, None) });
+        assert_eq!(first.record(NOW).unwrap().configuration.protocol, 1);
     }
 
     // Rule N8.
@@ -301,14 +333,14 @@ mod tests {
             })
         };
         let mut first = complete(1);
-        first.on_fresh(NOW, member(2), backup(1));
-        first.on_fresh(NOW, member(3), backup(2));
+        first.on_fresh(NOW, NodeId(2), candidate(2, backup(1)));
+        first.on_fresh(NOW, NodeId(3), candidate(3, backup(2)));
         assert_eq!(first.record(NOW), None);
         let differ = Problem::BackupsDiffer { one: NodeId(2), other: NodeId(3), own: None };
         assert_eq!(first.problem(NOW), differ);
 
         for third in [None, backup(1)] {
-            first.on_fresh(NOW, member(3), third);
+            first.on_fresh(NOW, NodeId(3), candidate(3, third));
             assert_eq!(first.record(NOW).unwrap().origin, backup(1));
         }
     }

@@ -1,5 +1,6 @@
 //! The errors that prevent a replica from starting.
 
+use crate::identity::ApplicationMismatch;
 use crate::options::OptionError;
 use crate::state::version::UnsupportedVersion;
 use quorate_consensus::Slot;
@@ -43,6 +44,13 @@ pub enum NodeError {
         /// The newest protocol version that this replica supports.
         supported: u16,
     },
+    /// The data directory belongs to another application or shard, or to a release with
+    /// incompatible types. It was not changed.
+    #[error(transparent)]
+    Application(#[from] ApplicationMismatch),
+    /// A file in the data directory is unreadable.
+    #[error("cannot read the data directory: {0}. Check the disk and the file permissions")]
+    Directory(#[source] std::io::Error),
     /// The data directory needs an application version that this binary does not support.
     #[error(transparent)]
     UnsupportedVersion(#[from] UnsupportedVersion),

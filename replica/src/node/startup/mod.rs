@@ -12,8 +12,10 @@ use crate::node::checkpoints::Checkpoints;
 use crate::node::checkpoints::storage::Storage;
 use crate::node::environment::Environment;
 use crate::node::integrity::divergence::Divergence;
+use crate::node::integrity::replay_check::ReplayCheck;
 use crate::node::integrity::scrub::Scrub;
 use crate::node::log::ReplicaLog;
+use crate::node::ownership::{Ownership, log_format};
 use crate::node::parts::{Parts, Running};
 use crate::node::requests::availability::{BusyTimer, Monitor};
 use crate::node::requests::batch_buffer::BatchBuffer;
@@ -22,7 +24,7 @@ use crate::node::requests::clients::Clients;
 use crate::node::requests::inbox::Inbox;
 use crate::node::requests::sessions::Sessions;
 use crate::node::requests::throttle::Throttle;
-use crate::node::startup::bootstrap::Bootstrap;
+use crate::node::startup::bootstrap::{Bootstrap, Candidate};
 use crate::node::startup::error::NodeError;
 use crate::node::status::report::{self, Metrics};
 use crate::node::{Node, Phase};
@@ -38,8 +40,8 @@ use crate::state::version::UnsupportedVersion;
 use crate::status::Problem;
 use bytes::Bytes;
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, Incarnation, Member, Message, Nanos, NodeId,
-    Origin, Paxos, Restored, Slot, ValueKind,
+    BootstrapRecord, Configuration, Configurations, Incarnation, Message, Nanos, NodeId, Origin,
+    Paxos, Restored, Slot, ValueKind,
 };
 use quorate_pmem_log::{CheckpointId, CheckpointStore, Corruption, Log, LogError, Recovered};
 use quorate_transport::Transport;
@@ -73,13 +75,15 @@ impl Parts {
         let waker = links.transport.waker();
         let capabilities =
             Capabilities::of(&*machine, &options.internal).map_err(NodeError::StateMachine)?;
+        let ownership = Ownership::open(&log, &options, &*machine)?;
         let supported = capabilities.has_checkpoints;
         let checkpoints =
             open_checkpoints(&options, &log, &recovered, &links, machine.as_mut(), supported)?;
 
         let metrics = Metrics::new();
         let status = report::initial_status(&options, capabilities.versions, &log, &metrics);
-        let shared = Shared::new(waker, links.transport.buffer_pool(), status, &options);
+        let (pool, application) = (links.transport.buffer_pool(), ownership.for_handshakes());
+        let shared = Shared::new(waker, pool, status, application, &options);
 
         let session = options.internal.seed | 1;
         let request_timeout = shared.request_timeout;
@@ -99,6 +103,8 @@ impl Parts {
             checkpoints,
             scrub: Scrub::default(),
             divergence: Divergence::default(),
+            replay_check: ReplayCheck::default(),
+            ownership,
             inbox: Inbox::default(),
             throttle: Throttle::default(),
             clients: Clients::new(sessions),
@@ -129,9 +135,10 @@ impl Parts {
             return Err(NodeError::Backup);
         }
         tracing::info!("{}", Problem::NoCluster { missing: Vec::new() });
-        let own = Member { node: *node, incarnation: identity.incarnation };
+        let protocol = self.env.options.protocol;
+        let own = Candidate { incarnation: identity.incarnation, origin, protocol };
         let version = self.application.versions().oldest;
-        Ok(Phase::Bootstrapping(Bootstrap::new(own, origin, version, contacts.clone())))
+        Ok(Phase::Bootstrapping(Bootstrap::new(*node, own, version, contacts.clone())))
     }
 
     /// Checks that this binary can run the state that the replica resumes from (rule V5).
@@ -170,7 +177,12 @@ impl Parts {
             return Err(UnsupportedVersion { needed, supported: settings.versions }.into());
         }
         self.check_stored_position(&record)?;
-        self.application.change(|state| state.version = record.configuration.application_version);
+        let application = self.ownership.for_checkpoints();
+        self.application.change(|state| {
+            state.begin(&record);
+            state.application = Some(application);
+        });
+        self.replay_check = ReplayCheck::open(self.log.get(), record.cluster);
 
         tracing::info!(
             cluster = format_args!("{:016x}", record.cluster),
@@ -410,7 +422,7 @@ impl Node {
         let link_error = |peer| parts.links.transport.status(peer).last_error;
         let proposed = bootstrap.poll_init_requests(now, link_error);
         let writer = bootstrap.writer();
-        if let Some(message) = bootstrap.announcement(now) {
+        if let Some(message) = bootstrap.announcement(now, parts.ownership.for_handshakes()) {
             for peer in parts.links.transport.peers() {
                 parts.links.post(peer, &message);
             }
@@ -472,7 +484,13 @@ impl Node {
             return bootstrap.refuse(parts.env.now(), Problem::BackupNotUsed);
         }
 
-        if let Err(error) = parts.log.set_bootstrap_record(document.clone()) {
+        // A restored backup that has no name may turn out not to be this application's.
+        let first = record.beginning().1;
+        if own.is_none() {
+            parts.ownership.record(parts.log.get(), first.latest());
+        }
+        let format = log_format(first.latest());
+        if let Err(error) = parts.log.set_bootstrap_record(document.clone(), format) {
             return parts.stop_serving(&error.to_string());
         }
         parts.env.options.internal.contacts.append(&mut bootstrap.unknown_peers);
@@ -481,7 +499,8 @@ impl Node {
             Ok(phase) => {
                 parts.links.on_joined(parts.env.now());
                 for peer in parts.links.transport.peers() {
-                    parts.links.post_bootstrap_record(peer, document.clone());
+                    let application = parts.ownership.for_handshakes();
+                    parts.links.post_bootstrap_record(peer, document.clone(), application);
                 }
                 let ended = std::mem::replace(&mut self.phase, phase);
                 // The caller of `init` must find the cluster in the status.
@@ -505,6 +524,20 @@ impl Node {
                 parts.log.fail(&error.to_string());
             }
         }
+    }
+
+    /// Rejects `peer` unless it runs this application (rule N11). Returns whether it does.
+    pub(crate) fn accept_application(&mut self, peer: NodeId, application: &[u8]) -> bool {
+        let node = self.parts.env.options.internal.node;
+        let Err(mismatch) = self.parts.ownership.check_peer(node, peer, application) else {
+            return true;
+        };
+        if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
+            let problem = Problem::OtherApplication { peer, cause: mismatch.to_string() };
+            bootstrap.refuse(self.parts.env.now(), problem);
+        }
+        self.parts.reject_peer(peer, mismatch.to_string());
+        false
     }
 
     /// A peer sent its bootstrap record.
@@ -531,7 +564,9 @@ impl Node {
         parts.links.on_identified(from, data_channel);
         parts.divergence.rollback.on_identified(from);
         // An idle peer has not received our digests since it started.
-        if let Some(digests) = parts.divergence.digests.message() {
+        if let Some(digests) = parts.divergence.digests.message()
+            && parts.replay_check.is_done()
+        {
             parts.links.post(from, &digests);
         }
     }

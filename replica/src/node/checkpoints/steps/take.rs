@@ -54,7 +54,7 @@ impl Running<'_> {
 
     /// Returns whether the work that is `due` may start now (rule K18).
     fn wait_for_peers(&mut self, due: Option<Urgency>) -> bool {
-        let Parts { application, checkpoints, env, links, metrics, .. } = self.parts;
+        let Parts { application, checkpoints, env, links, metrics, replay_check, .. } = self.parts;
         let core = &*self.core;
         let within = Nanos(2 * nanos(env.options.election_timeout_max()).0);
         let peer = |node| {
@@ -74,6 +74,7 @@ impl Running<'_> {
         // Peers must not wait for a state machine that gets no tasks (rule K11).
         let has_tasks = !application.has_failed()
             && !checkpoints.is_restoring()
+            && replay_check.allows_checkpoint(core.applied_slot())
             && core.applied_slot() >= checkpoints.stored_slot();
         let seen = Situation {
             node: core.node(),
@@ -153,7 +154,7 @@ impl Running<'_> {
         let slot = self.core.applied_slot();
         if self.parts.application.has_failed() {
             storage.abandon_tasks(slot);
-        } else if slot > storage.committed() {
+        } else if slot > storage.committed() && self.parts.replay_check.allows_checkpoint(slot) {
             storage.consider_commit(
                 now,
                 self.parts.log.get().bytes_between(storage.committed(), slot),

@@ -1,0 +1,163 @@
+//! The file in which a data directory names its application (rule N11).
+
+use super::{ApplicationIdentity, ApplicationMismatch, unnamed};
+use crate::checkpoint::read_preamble;
+use crate::node::NodeError;
+use crate::offline::restore::NO_CLUSTER;
+use crate::options::NodeOptions;
+use crate::state::guard::guard_io;
+use crate::state::state_machine::AnyStateMachine;
+use crate::state::version::{UnsupportedVersion, supported_versions};
+use quorate_consensus::Configuration;
+use quorate_pmem_log::{CheckpointStore, LogReader, Medium, SideFile};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::sync::Arc;
+
+const FILE_NAME: &str = "application";
+
+/// The contents of the file.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct StoredIdentity {
+    /// The release that later ones are compared with. One that is only being tried doesn't replace
+    /// it, so that it can be rolled back without a trace.
+    pub(crate) application: ApplicationIdentity,
+    /// Copies of the active versions, which let us refuse a release before it opens the log.
+    active_version: u32,
+    active_protocol: u16,
+}
+
+impl StoredIdentity {
+    /// Returns `None` if the directory has no such file.
+    pub(crate) fn read(medium: &dyn Medium) -> Result<Option<Self>, NodeError> {
+        let file = SideFile::open(medium, FILE_NAME).map_err(NodeError::Directory)?;
+        let stored = file.map(|(_, bytes)| super::decode(&bytes, &subject(medium)));
+        Ok(stored.transpose()?)
+    }
+
+    pub(crate) fn write(&self, medium: &dyn Medium) -> io::Result<()> {
+        SideFile::create(medium, FILE_NAME, &super::encode(self)).map(drop)
+    }
+
+    /// What the file should hold once the release `own` has applied the log up to `active`.
+    pub(crate) fn after(
+        stored: Option<&Self>,
+        own: &ApplicationIdentity,
+        active: &Configuration,
+    ) -> Self {
+        let version = active.application_version;
+        let kept = stored.map(|stored| &stored.application);
+        let kept =
+            kept.filter(|kept| version < own.newest_version && version <= kept.newest_version);
+        Self {
+            application: kept.unwrap_or(own).clone(),
+            active_version: version,
+            active_protocol: active.protocol,
+        }
+    }
+
+    pub(crate) fn check(
+        &self,
+        own: &ApplicationIdentity,
+        medium: &dyn Medium,
+    ) -> Result<(), ApplicationMismatch> {
+        own.check_data(&self.application, &subject(medium))?;
+        own.check_shard("this", &self.application, &subject(medium))
+    }
+}
+
+fn subject(medium: &dyn Medium) -> String {
+    format!("the data directory {}", medium.path("").components().as_path().display())
+}
+
+/// Checks that a replica with `options` and `machine` may use the directory on `medium`. This only
+/// reads, so call it before you open the log.
+///
+/// # Errors
+/// If the directory belongs to another application or shard, or to an incompatible release.
+pub fn check_directory(
+    medium: &Arc<dyn Medium>,
+    options: &NodeOptions,
+    machine: &dyn AnyStateMachine,
+) -> Result<(), NodeError> {
+    let describe = || Ok((supported_versions(machine.methods())?, machine.identity()));
+    let (supported, mut own) = guard_io(describe).map_err(NodeError::StateMachine)?;
+    own.shard = options.internal.shard;
+
+    let Some(stored) = StoredIdentity::read(&**medium)? else {
+        // Opening the log will report what is wrong with it.
+        let Ok(log) = LogReader::open_on(Arc::clone(medium)) else { return Ok(()) };
+        return Ok(check_contents(&log, &own, machine).map(drop)?);
+    };
+    stored.check(&own, &**medium)?;
+
+    let StoredIdentity { active_version: needed, active_protocol: active, .. } = stored;
+    if active > options.protocol {
+        return Err(NodeError::Protocol { active, supported: options.protocol });
+    }
+    if needed > supported.newest {
+        return Err(UnsupportedVersion { needed, supported }.into());
+    }
+    Ok(())
+}
+
+/// Like [`check_directory`], for an offline tool, which accepts any shard. Returns the identity that
+/// the tool's backups get.
+pub(crate) fn check_log(
+    log: &LogReader,
+    machine: &dyn AnyStateMachine,
+) -> Result<ApplicationIdentity, NodeError> {
+    let own = guard_io(|| Ok(machine.identity())).map_err(NodeError::StateMachine)?;
+    let Some(stored) = StoredIdentity::read(&**log.medium())? else {
+        return Ok(check_contents(log, &own, machine)?.unwrap_or(own));
+    };
+    own.check_data(&stored.application, &subject(&**log.medium()))?;
+    Ok(stored.application)
+}
+
+/// Checks a directory without the file: one that was just restored, or that an older release wrote.
+/// Returns the identity in its newest checkpoint, if that has one.
+fn check_contents(
+    log: &LogReader,
+    own: &ApplicationIdentity,
+    machine: &dyn AnyStateMachine,
+) -> Result<Option<ApplicationIdentity>, ApplicationMismatch> {
+    let subject = subject(&**log.medium());
+    let newest = |store: CheckpointStore| {
+        store.installed().iter().rev().find_map(|checkpoint| {
+            let mut image = store.reader(checkpoint).ok()?;
+            let preamble = read_preamble(&mut image).ok()?;
+            Some((preamble, unnamed::read_prefix(&mut image).ok()?))
+        })
+    };
+    let Some((preamble, prefix)) = log.checkpoints().ok().and_then(newest) else {
+        unnamed::check_first_commands(log, own, &subject)?;
+        return unnamed::check_decodable(log, own, machine, &subject).map(|()| None);
+    };
+
+    let is_restored = preamble.head.id.cluster == NO_CLUSTER;
+    let subject = if is_restored { format!("the backup in {subject}") } else { subject };
+    let Some(writer) = check_image(preamble.application.as_deref(), &prefix, own, &subject)? else {
+        return unnamed::check_decodable(log, own, machine, &subject).map(|()| None);
+    };
+    // A backup may move an application to shards and back.
+    if own.shard.is_some() && writer.shard.is_some() {
+        own.check_shard("this", &writer, &subject)?;
+    }
+    Ok(Some(writer))
+}
+
+/// Checks a checkpoint or a backup, given the identity in it and the first bytes of its state.
+pub(crate) fn check_image(
+    application: Option<&[u8]>,
+    prefix: &[u8],
+    own: &ApplicationIdentity,
+    subject: &str,
+) -> Result<Option<ApplicationIdentity>, ApplicationMismatch> {
+    let Some(application) = application else {
+        return unnamed::check_state(prefix, own, subject).map(|()| None);
+    };
+    let writer = ApplicationIdentity::decode(application, subject)?;
+    own.check_data(&writer, subject)?;
+    Ok(Some(writer))
+}
