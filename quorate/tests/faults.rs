@@ -304,7 +304,7 @@ fn a_failed_restore_blames_the_binary_as_soon_as_ready_fails() {
     replica.stop();
 
     let machine = Faulty { method: "restore", ..Faulty::default() };
-    let replica = builder(&directory).start(machine).unwrap();
+    let replica = builder(&directory).start(Extended(machine)).unwrap();
     assert_eq!(replica.ready().wait(), Err(Failure::Rejected(Reason::StateMachineFailed)));
     let problem = replica.status().unhealthy_reason();
     assert!(problem.contains("injected"), "the status is stale: {problem}");

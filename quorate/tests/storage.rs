@@ -298,6 +298,10 @@ fn storage_and_directory_must_belong_together() {
     fill(&replicas);
     drop(replicas);
     let error = site.builder(1).start(Counter::default()).unwrap_err();
+    assert!(matches!(error, StartError::Node(NodeError::Application(_))), "{error}");
+    // A directory from before identities has only its checkpoints to go by.
+    std::fs::remove_file(site.directory.path().join("1/application")).unwrap();
+    let error = site.builder(1).start(Counter::default()).unwrap_err();
     assert!(matches!(error, StartError::Node(NodeError::MachineKind { .. })), "{error}");
 
     let new = Site::new(1);

@@ -279,6 +279,9 @@ fn recovery_keeps_the_versions() {
 #[test]
 fn protocol_waits_for_the_activation() {
     let site = Site::new(1);
+    let older = site.builder(1).adjust(|options| options.protocol = PROTOCOL_FIRST);
+    older.start(Release(1..=1)).inspect(crate::init).unwrap().ready().wait().unwrap();
+
     let replica = site.start(1, 1..=2);
     replica.ready().wait().unwrap();
     let start = std::time::Instant::now();
@@ -289,6 +292,27 @@ fn protocol_waits_for_the_activation() {
 
     activate(&replica, 2).unwrap();
     until("the newest protocol", || replica.status().protocol == PROTOCOL_NEWEST);
+}
+
+// Rule V6.
+#[test]
+fn log_format_waits_for_the_activation() {
+    let site = Site::new(1);
+    let format = || {
+        let superblock = std::fs::read(site.directory.path().join("1/superblock")).unwrap();
+        let copies = superblock.chunks(superblock.len() / 2);
+        copies.map(|copy| u32::from_le_bytes(copy[8..12].try_into().unwrap())).max().unwrap()
+    };
+    let older = site.builder(1).adjust(|options| options.protocol = PROTOCOL_FIRST);
+    older.start(Release(1..=1)).inspect(crate::init).unwrap().ready().wait().unwrap();
+
+    let replica = site.start(1, 1..=2);
+    replica.ready().wait().unwrap();
+    replica.handle().checkpoint().wait().unwrap();
+    assert_eq!(format(), 5);
+
+    activate(&replica, 2).unwrap();
+    until("the log is migrated", || format() == 6);
 }
 
 #[test]

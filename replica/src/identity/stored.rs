@@ -50,7 +50,7 @@ impl StoredIdentity {
         let kept =
             kept.filter(|kept| version < own.newest_version && version <= kept.newest_version);
         Self {
-            application: kept.unwrap_or(own).clone(),
+            application: ApplicationIdentity { shard: own.shard, ..kept.unwrap_or(own).clone() },
             active_version: version,
             active_protocol: active.protocol,
         }
@@ -62,6 +62,10 @@ impl StoredIdentity {
         medium: &dyn Medium,
     ) -> Result<(), ApplicationMismatch> {
         own.check_data(&self.application, &subject(medium))?;
+        // The directory of a replica without shards may become any shard's.
+        if self.application.shard.is_none() {
+            return Ok(());
+        }
         own.check_shard("this", &self.application, &subject(medium))
     }
 }

@@ -272,6 +272,7 @@ fn needs_operator(problem: &Problem) -> bool {
             | NotMember
             | LogFailed { .. }
             | StateMachineFailed { .. }
+            | ReplayDiffers { .. }
             | RestoreFailed { .. }
             | Diverged { .. }
             | UnsupportedVersion(_)
