@@ -7,6 +7,8 @@ mod client;
 mod client_cluster;
 mod client_secrets;
 mod faults;
+#[cfg(feature = "typed")]
+mod formats;
 mod front_end;
 mod init;
 mod lifecycle;

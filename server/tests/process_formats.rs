@@ -1,12 +1,14 @@
-//! Tests that this build can read the data directory, backup and configuration from release 0.1.
+//! Tests that this build can read the server's files of each generation in `tests/formats`.
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
 use quorate_cli::config::Config;
+use quorate_cli::local::manifest::Manifest;
+use quorate_cli::problem::ServerStatus;
 use quorate_machine::KvMachine;
 use quorate_store::{Item, Limits};
-use quorate_support::recorded;
+use quorate_support::{generations, recorded};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,8 +27,8 @@ fn read(name: &str) -> String {
     fs::read_to_string(recorded(name)).unwrap()
 }
 
-fn copy_files(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
+pub(crate) fn copy_files(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
     for file in fs::read_dir(from).unwrap().map(Result::unwrap) {
         fs::write(to.join(file.file_name()), fs::read(file.path()).unwrap()).unwrap();
     }
@@ -76,36 +78,51 @@ pub(crate) fn keys_in(backup: &Path) -> String {
     lines
 }
 
-/// Starts the replica, lets it commit, and compares all its keys with the recorded ones.
-fn assert_serves_the_keys(cluster: &mut Cluster, directory: &Path) {
+/// The recorded digests and keys of a generation, in the form that [`replay`] returns.
+fn contents_of(generation: &Path) -> (String, String) {
+    let read = |name| fs::read_to_string(generation.join(name)).unwrap();
+    (read("digests.txt"), read("keys.jsonl"))
+}
+
+/// Starts the replica, and checks that a write survives a restart. Then compares all its keys with
+/// the recorded ones.
+fn assert_serves_the_keys(cluster: &mut Cluster, generation: &Path) {
+    let ask = |cluster: &Cluster, command| Client::new(&cluster.address(1)).insist(command);
     cluster.start_all();
-    let mut client = Client::new(&cluster.address(1));
-    assert_eq!(client.insist("DEL absent"), Reply::Integer(0));
-    assert_eq!(client.insist("GET plain"), Reply::text("value"));
+    assert_eq!(ask(cluster, "GET plain"), Reply::text("value"));
+    assert!(ask(cluster, "SET added later").is_ok());
     cluster.kill_all();
-    assert_eq!(replay(directory).1, read("keys.jsonl"));
+
+    cluster.start_all();
+    assert_eq!(ask(cluster, "GETDEL added"), Reply::text("later"));
+    let backup = cluster.root.path().join("later-backup");
+    ran(&["backup", &cluster.address(1), &text(&backup)], 0);
+    assert_eq!(keys_in(&backup), fs::read_to_string(generation.join("keys.jsonl")).unwrap());
+    cluster.kill_all();
 }
 
 #[test]
-fn the_data_directory_of_the_release_is_replayed_and_served() {
-    let (mut cluster, directory) = replica();
-    copy_files(&recorded("directory"), &directory);
-    ran(&["log", "verify", &text(&directory)], 0);
-    assert_eq!(replay(&directory), (read("digests.txt"), read("keys.jsonl")));
-    assert_serves_the_keys(&mut cluster, &directory);
+fn every_directory_opens_in_place() {
+    for generation in generations() {
+        let (mut cluster, directory) = replica();
+        copy_files(&generation.join("directory"), &directory);
+        ran(&["log", "verify", &text(&directory)], 0);
+        assert_eq!(replay(&directory), contents_of(&generation));
+        assert_serves_the_keys(&mut cluster, &generation);
+    }
 }
 
 #[test]
 fn corruption_below_the_checkpoint_is_reported_and_does_not_affect_a_replay() {
     let (mut cluster, directory) = replica();
-    copy_files(&recorded("directory"), &directory);
+    copy_files(&recorded("5/directory"), &directory);
     fs::remove_file(directory.join("segment-0000000000000001")).unwrap();
     let printed = ran(&["log", "verify", &text(&directory)], 1);
     assert!(printed.contains("CORRUPT: ") && !printed.contains("repaired"), "{printed}");
-    assert_eq!(replay(&directory), (read("digests.txt"), read("keys.jsonl")));
+    assert_eq!(replay(&directory), contents_of(&recorded("5")));
 
     // The replica discards these entries.
-    assert_serves_the_keys(&mut cluster, &directory);
+    assert_serves_the_keys(&mut cluster, &recorded("5"));
     ran(&["log", "verify", &text(&directory)], 0);
 }
 
@@ -113,7 +130,7 @@ fn corruption_below_the_checkpoint_is_reported_and_does_not_affect_a_replay() {
 fn a_replay_does_not_stop_silently_at_corruption() {
     for (segment, expected) in [(5, "the log is corrupt at slot"), (6, "the end of the log")] {
         let (_cluster, directory) = replica();
-        copy_files(&recorded("directory"), &directory);
+        copy_files(&recorded("5/directory"), &directory);
         fs::remove_file(directory.join(format!("segment-{segment:016}"))).unwrap();
         let printed = ran(&["replay", &text(&directory)], 2);
         assert!(printed.contains(expected), "{printed}");
@@ -126,42 +143,38 @@ fn a_replay_does_not_stop_silently_at_corruption() {
 }
 
 /// As [`replica`], with a recorded backup in its directory.
-fn restored_replica(backup: &str) -> (Cluster, PathBuf) {
+fn restored_replica(backup: &Path) -> (Cluster, PathBuf) {
     let (mut cluster, directory) = replica();
     let replica = cluster.replica(1);
     fs::write(&replica.file, toml::to_string(&replica.config).unwrap()).unwrap();
-    ran(&["restore", &text(&recorded(backup)), "--config", &text(&replica.file)], 0);
+    ran(&["restore", &text(backup), "--config", &text(&replica.file)], 0);
     (cluster, directory)
 }
 
 #[test]
-fn the_backup_of_the_release_is_restored() {
-    let (mut cluster, directory) = restored_replica("backup");
-    ran(&["log", "verify", &text(&directory)], 0);
-    assert_serves_the_keys(&mut cluster, &directory);
+fn every_backup_restores() {
+    for generation in [vec![recorded("3")], generations()].concat() {
+        let (mut cluster, directory) = restored_replica(&generation.join("backup"));
+        ran(&["log", "verify", &text(&directory)], 0);
+        assert_serves_the_keys(&mut cluster, &generation);
+    }
 }
 
+/// This backup has three blocks.
 #[test]
-fn backups_of_commit_99dbfce0_restore_with_identical_contents() {
-    let (mut cluster, directory) = restored_replica("../99dbfce0/backup");
-    cluster.start_all();
-    assert_eq!(Client::new(&cluster.address(1)).insist("DEL absent"), Reply::Integer(0));
-    cluster.kill_all();
-    assert_eq!(replay(&directory).1, read("../99dbfce0/keys.jsonl"));
-
-    // This one has three blocks.
-    let (mut cluster, _) = restored_replica("../99dbfce0/backup-large");
+fn large_backup_of_generation_3_restores() {
+    let (mut cluster, _) = restored_replica(&recorded("3/backup-large"));
     cluster.start_all();
     let value = Client::new(&cluster.address(1)).insist("GET large");
     assert!(value == Reply::text(&"0123456789".repeat(14_000)));
 }
 
 #[test]
-fn a_corrupt_backup_of_commit_99dbfce0_is_refused() {
+fn corrupt_backup_of_generation_3_is_refused() {
     let (mut cluster, directory) = replica();
     let replica = cluster.replica(1);
     fs::write(&replica.file, toml::to_string(&replica.config).unwrap()).unwrap();
-    let mut backup = fs::read(recorded("../99dbfce0/backup-large")).unwrap();
+    let mut backup = fs::read(recorded("3/backup-large")).unwrap();
     backup[100_000] ^= 1;
     let file = directory.with_file_name("backup");
     fs::write(&file, backup).unwrap();
@@ -170,23 +183,9 @@ fn a_corrupt_backup_of_commit_99dbfce0_is_refused() {
 }
 
 #[test]
-fn backup_of_commit_5b0e7372_restores() {
-    let (mut cluster, directory) = restored_replica("../5b0e7372/backup");
-    cluster.start_all();
-    assert_eq!(Client::new(&cluster.address(1)).insist("DEL absent"), Reply::Integer(0));
-    cluster.kill_all();
-    assert_eq!(replay(&directory).1, read("../5b0e7372/keys.jsonl"));
-}
-
-#[test]
-fn old_directories_are_refused_untouched() {
-    assert_refused_untouched("../99dbfce0/superblock");
-    assert_refused_untouched("../5b0e7372/superblock");
-}
-
-fn assert_refused_untouched(superblock: &str) {
+fn directory_of_generation_3_is_refused_untouched() {
     let (mut cluster, directory) = replica();
-    let superblock = fs::read(recorded(superblock)).unwrap();
+    let superblock = fs::read(recorded("3/superblock")).unwrap();
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("superblock"), &superblock).unwrap();
     let replica = cluster.replica(1);
@@ -200,7 +199,7 @@ fn assert_refused_untouched(superblock: &str) {
 
 #[test]
 fn a_restored_directory_without_its_checkpoint_is_not_taken_for_an_empty_one() {
-    let (mut cluster, directory) = restored_replica("backup");
+    let (mut cluster, directory) = restored_replica(&recorded("backup"));
     for file in fs::read_dir(&directory).unwrap().map(Result::unwrap) {
         if file.file_name().to_string_lossy().starts_with("checkpoint-") {
             fs::remove_file(file.path()).unwrap();
@@ -249,6 +248,32 @@ fn the_keys_and_the_metrics_of_the_release_remain() {
     }
 }
 
+/// Commands read the status of replicas that have not been upgraded yet.
+#[test]
+fn every_status_parses() {
+    // The samples start with generation 5.
+    for generation in generations().iter().filter(|generation| !generation.ends_with("4")) {
+        let text = fs::read_to_string(generation.join("status.json")).unwrap();
+        let json: Value = serde_json::from_str(&text).unwrap();
+        let status = ServerStatus::from_json(&json).unwrap().to_json().unwrap();
+        assert_keeps_fields(&status, &json, "status");
+    }
+}
+
+/// A renamed field with a default would still parse, but lose its value.
+fn assert_keeps_fields(now: &Value, recorded: &Value, path: &str) {
+    match recorded {
+        Value::Object(fields) => fields.iter().for_each(|(name, value)| {
+            let path = format!("{path}.{name}");
+            assert_keeps_fields(now.get(name).expect(&path), value, &path);
+        }),
+        Value::Array(items) => (0..).zip(items).for_each(|(index, item): (usize, _)| {
+            assert_keeps_fields(&now[index], item, path);
+        }),
+        _ => assert_eq!(now, recorded, "{path}"),
+    }
+}
+
 /// Sends each line of `commands.txt` in a transaction with a write, so that reads enter the log
 /// too.
 fn send_every_command(client: &mut Client) {
@@ -274,8 +299,9 @@ fn send_every_command(client: &mut Client) {
 }
 
 #[test]
-#[ignore = "writes the files of a release, once: see tests/formats/README.md"]
-fn record_the_files_of_the_release() {
+#[ignore = "run by tests/formats/record"]
+fn record_a_generation() {
+    let folder = PathBuf::from(std::env::var("QUORATE_RECORD_INTO").expect("a folder"));
     let commands = read("commands.txt") + "restore\n";
     for operation in quorate_store::OPERATIONS.iter() {
         let name = operation.name.replace('|', " ") + " ";
@@ -298,13 +324,24 @@ fn record_the_files_of_the_release() {
     client.insist("DEL absent");
     cluster.kill_all();
 
-    copy_files(&directory, &recorded("directory"));
+    copy_files(&directory, &folder.join("directory"));
     let (digests, keys) = replay(&directory);
-    fs::write(recorded("digests.txt"), digests).unwrap();
-    fs::write(recorded("keys.jsonl"), keys).unwrap();
+    fs::write(folder.join("digests.txt"), digests).unwrap();
+    fs::write(folder.join("keys.jsonl"), keys).unwrap();
 
     // A backup takes a checkpoint, which in the recorded directory would replace the commands.
     cluster.start_all();
     client.insist("DEL absent");
-    ran(&["backup", &address, &text(&recorded("backup"))], 0);
+    ran(&["backup", &address, &text(&folder.join("backup"))], 0);
+
+    Manifest::default().write(&folder).unwrap();
+    let generated = cluster.root.path().join("generated");
+    ran(&["setup", "--dir", &text(&generated), "a.example", "b.example", "c.example"], 0);
+    fs::copy(generated.join("members.toml"), folder.join("members.toml")).unwrap();
+
+    let cluster = Cluster::start("formats-status", "file");
+    let status = quorate_cli::admin::status(&cluster.address(1)).unwrap();
+    let mut json = status.to_json().unwrap();
+    json["server"]["directory"] = json!("/var/lib/quorate/log");
+    fs::write(folder.join("status.json"), format!("{json}\n")).unwrap();
 }

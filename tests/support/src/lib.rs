@@ -27,9 +27,44 @@ pub fn skip(reason: impl Display) {
     let _ = std::io::stderr().write_all(format!("skipped: {reason}\n").as_bytes());
 }
 
-/// The path of a file that release 0.1 has written. `tests/formats/README.md` lists them.
+/// The folder of recorded files. Its README lists them.
+fn formats() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("formats")
+}
+
+/// The folders of the generations whose directories open in place, from oldest to newest.
+///
+/// # Panics
+/// If there are none.
+pub fn generations() -> Vec<PathBuf> {
+    /// The directories of earlier generations migrate through a backup.
+    const OLDEST: u32 = 5;
+
+    let entries = std::fs::read_dir(formats()).expect("the recorded files").flatten();
+    let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let mut numbers: Vec<u32> = numbers.filter(|number| *number >= OLDEST).collect();
+    numbers.sort_unstable();
+    assert_eq!(numbers.first(), Some(&OLDEST));
+    numbers.iter().map(|number| formats().join(number.to_string())).collect()
+}
+
+/// The path of a recorded file. `name` is relative to `tests/formats`, but the folder may be left
+/// out for a file in `wire`, or to get the newest generation's file of that name.
 pub fn recorded(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats/0.1").join(name)
+    let folders =
+        generations().into_iter().rev().chain(["wire", "0.1"].map(|it| formats().join(it)));
+    let mut paths = folders.map(|folder| folder.join(name));
+    paths.find(|path| path.exists()).unwrap_or_else(|| formats().join(name))
+}
+
+/// Extracts a recorded archive into `directory`.
+///
+/// # Panics
+/// If that fails.
+pub fn unpack(archive: &Path, directory: &Path) {
+    let mut tar = std::process::Command::new("tar");
+    let status = tar.arg("-xzf").arg(archive).arg("-C").arg(directory).status();
+    assert!(status.expect("tar runs").success(), "cannot extract {}", archive.display());
 }
 
 /// Compares encodings with the lines of the recorded file `name`, in order. A round trip cannot
