@@ -250,12 +250,13 @@ impl ShardBuilder<'_> {
         let medium = open_medium(log.medium, &log.directory)?;
         check_directory(&medium, &options, &*machine)?;
 
-        file.write(&given)?;
         let waker = transport.waker();
         let wake = Arc::new(move || waker.wake());
         let incarnation = Incarnation(quorate::random());
-        let (log, recovered) = Log::open_with(medium, &log, incarnation, wake, &host.syncs)?;
-        let node = Node::new(options, Box::new(transport), log, recovered, machine)?;
+        let node = file.write_with(&given, || {
+            let (log, recovered) = Log::open_with(medium, &log, incarnation, wake, &host.syncs)?;
+            Ok(Node::new(options, Box::new(transport), log, recovered, machine)?)
+        })?;
 
         // The lock is held until the shard runs, so that a concurrent `close` stops it if and only
         // if it removes the handle.

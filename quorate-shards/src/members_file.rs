@@ -2,7 +2,8 @@
 //!
 //! After a restart, an application reopens its shards by ID alone. Without this file, a shard with
 //! its own member list would not be able to find its peers. Each line holds one member's ID and
-//! address.
+//! address. That is version 1 of the format. A later one must start with the line `version N`, and
+//! be converted in `parse`.
 
 use quorate::StartError;
 use quorate_consensus::NodeId;
@@ -14,12 +15,28 @@ use std::path::{Path, PathBuf};
 /// A shard's members. If the list is empty, the host builder's members apply.
 type Members = Vec<(NodeId, String)>;
 
-fn parse(text: &str) -> Option<Members> {
+/// The newest version of the format.
+const VERSION: u32 = 1;
+
+fn parse(text: &str) -> io::Result<Members> {
+    let stated = text.lines().next().and_then(|line| line.strip_prefix("version ")?.parse().ok());
+    if let Some(version) = stated.filter(|version: &u32| *version > VERSION) {
+        return Err(io::Error::other(format!(
+            "the file has version {version}, but this release only reads versions up to \
+             {VERSION}: run the newer release that wrote it"
+        )));
+    }
+
     let member = |line: &str| {
         let (node, address) = line.strip_suffix('\n')?.split_once(' ')?;
         Some((NodeId(node.parse().ok()?), address.to_owned()))
     };
-    text.split_inclusive('\n').map(member).collect()
+    text.split_inclusive('\n').map(member).collect::<Option<_>>().ok_or_else(|| {
+        io::Error::other(
+            "the file is corrupt: delete it, then open the shard with `Host::shard` and list its \
+             members",
+        )
+    })
 }
 
 fn write_to(members: &Members, out: &mut impl Write) -> io::Result<()> {
@@ -50,15 +67,12 @@ impl MembersFile {
         }
         let path = log.directory.with_extension("members");
         let found = match fs::read_to_string(&path) {
-            Ok(text) => parse(&text).ok_or_else(|| {
-                let advice = "the file is corrupt: delete it, then open the shard with `Host::shard` and \
-                     list its members";
-                failure(&path, io::Error::other(advice))
-            })?,
+            Ok(text) => parse(&text).map_err(|error| failure(&path, error))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Members::default(),
             Err(error) => return Err(failure(&path, error)),
         };
-        Ok(Self { path: Some(path), found, has_log: log.directory.exists() })
+        let has_log = fs::read_dir(&log.directory).is_ok_and(|mut files| files.next().is_some());
+        Ok(Self { path: Some(path), found, has_log })
     }
 
     /// Returns `given` or, if that is empty, the members that this log was last opened with.
@@ -66,8 +80,22 @@ impl MembersFile {
         if self.has_log && given.is_empty() { self.found.clone() } else { given }
     }
 
-    /// Writes the file durably. This must happen before the log is created.
-    pub(super) fn write(&self, members: &Members) -> Result<(), StartError> {
+    /// Calls `open` to open the shard, and stores `members` durably. A new log must never exist
+    /// without its members, whereas the file of an existing one only changes if it can be used.
+    pub(super) fn write_with<T>(
+        &self,
+        members: &Members,
+        open: impl FnOnce() -> Result<T, StartError>,
+    ) -> Result<T, StartError> {
+        if !self.has_log {
+            self.write(members)?;
+            return open();
+        }
+        let opened = open()?;
+        self.write(members).map(|()| opened)
+    }
+
+    fn write(&self, members: &Members) -> Result<(), StartError> {
         match &self.path {
             Some(path) if *members != self.found => {
                 replace(path, members).map_err(|error| failure(path, error))
@@ -103,5 +131,25 @@ mod tests {
         let mut bytes = Vec::new();
         write_to(&members, &mut bytes).unwrap();
         quorate_support::assert_recorded("shards-members.hex", [bytes]);
+    }
+
+    #[test]
+    fn newer_version_is_not_called_corrupt() {
+        let error = parse("version 2\nanything\n").unwrap_err().to_string();
+        assert!(error.contains("run the newer release"), "{error}");
+    }
+
+    #[test]
+    fn refused_log_keeps_its_members() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("shard-1.members");
+        let file = MembersFile { path: Some(path.clone()), found: Vec::new(), has_log: true };
+        let members = vec![(NodeId(1), "one:3".to_owned())];
+
+        let refuse = || Err::<(), _>(failure(&path, io::Error::other("refused")));
+        file.write_with(&members, refuse).unwrap_err();
+        assert!(!path.exists());
+        file.write_with(&members, || Ok(())).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "1 one:3\n");
     }
 }

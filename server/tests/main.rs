@@ -19,6 +19,7 @@ mod process_init;
 mod process_kill;
 mod process_limits;
 mod process_linearizability;
+mod process_local_files;
 mod process_log_command;
 mod process_logging;
 mod process_members;

@@ -36,3 +36,4 @@ pub mod problem;
 pub mod setup;
 pub mod shell;
 pub mod verdict;
+mod versioned;

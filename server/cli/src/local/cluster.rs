@@ -58,6 +58,8 @@ fn run_in(
 ) -> Result<ExitCode> {
     let directory = &locked.path;
     let manifest = plan(args, directory)?;
+    ClusterProcesses::check(&manifest, directory)?;
+
     if locked.is_new {
         locked.request_init()?;
     }
@@ -65,8 +67,8 @@ fn run_in(
     let has_secret = directory.join(Manifest::SECRET_FILE_NAME).exists();
     let grace = if has_secret { Grace::Wait } else { Grace::Skip };
     Manifest::create_secret(directory)?;
-    let mut cluster = ClusterProcesses::start(&manifest, directory, log_filter)?;
     manifest.write(directory)?;
+    let mut cluster = ClusterProcesses::start(&manifest, directory, log_filter)?;
     print_overview(&manifest, directory, &cluster)?;
 
     // With `memory` storage, the previous cluster was lost when this command last exited.

@@ -5,12 +5,23 @@ use crate::config::{
     Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig, TimerConfig,
     TransportKind, UnstableConfig,
 };
+use crate::versioned::{self, Migration};
 use anyhow::{Context, Result};
 use quorate_resp::files;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+use toml::Table;
+
+/// The changes to the manifest's format, from oldest to newest.
+const MIGRATIONS: [Migration; 1] = [
+    // Files of version 1 have either name.
+    |table| {
+        let backend = table.remove("durability");
+        table.extend(backend.map(|backend| ("storage_backend".into(), backend)));
+    },
+];
 
 /// A local cluster: replicas 1 to N on consecutive ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +31,6 @@ pub struct Manifest {
     /// Client port of replica 1.
     pub base_port: u16,
     /// `file`, `dax`, `emulated` or `memory`.
-    #[serde(alias = "durability")]
     pub storage_backend: quorate::options::StorageBackend,
     /// Transport between replicas.
     pub transport: TransportKind,
@@ -64,36 +74,40 @@ impl Manifest {
     /// Reads the manifest in `directory`. Returns `None` if there is no cluster.
     ///
     /// # Errors
-    /// When the file is unreadable or malformed.
+    /// When the file is unreadable or malformed, or a newer release wrote it.
     pub fn read(directory: &Path) -> Result<Option<Self>> {
         let path = directory.join(Self::FILE_NAME);
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                return Err(error).with_context(|| format!("cannot read {}", path.display()));
-            }
-        };
-        toml::from_str(&text).map(Some).map_err(|error| {
-            anyhow::anyhow!(
-                "cannot parse {}: {}. Undo any manual edits, or choose another directory with \
-                 --dir",
-                path.display(),
-                error.message()
-            )
-        })
+        read_text(&path)?.map(|text| Self::parse(&path, &text)).transpose()
     }
 
-    /// Writes the manifest to `directory`.
+    /// Parses `text` from the file at `path`.
+    pub(crate) fn parse(path: &Path, text: &str) -> Result<Self> {
+        let advice = "Undo any manual edits, or choose another directory with --dir";
+        versioned::parse(path, text, &MIGRATIONS, advice)
+    }
+
+    /// Writes the manifest to `directory`. In an existing file, this only replaces the settings
+    /// that have changed, so that the release that created the file can still read it.
     ///
     /// # Errors
     /// When the file cannot be written.
     pub fn write(&self, directory: &Path) -> Result<()> {
         let path = directory.join(Self::FILE_NAME);
-        let text = toml::to_string(self).context(
-            "cannot encode the local cluster's settings as TOML; this is a bug, please report it",
-        )?;
-        fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
+        let (mut file, old) = match read_text(&path)? {
+            Some(text) => (text.parse()?, Table::try_from(Self::parse(&path, &text)?)?),
+            None => {
+                let version = (versioned::KEY.into(), versioned::newest(&MIGRATIONS).into());
+                (Table::from_iter([version]), Table::new())
+            }
+        };
+        let new = Table::try_from(self)?;
+        if new == old {
+            return Ok(());
+        }
+
+        file.retain(|key, _| new.contains_key(key) || !old.contains_key(key));
+        file.extend(new.into_iter().filter(|(key, value)| old.get(key) != Some(value)));
+        replace(&path, &file.to_string())
     }
 
     /// Creates the secret of the replicas, if there is none.
@@ -193,6 +207,22 @@ impl Manifest {
             },
         }
     }
+}
+
+fn read_text(path: &Path) -> Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+/// Replaces a file atomically and durably.
+pub(super) fn replace(path: &Path, text: &str) -> Result<()> {
+    let written = files::create(path).and_then(|mut file| {
+        file.write_all(text.as_bytes())?;
+        files::finish(path, &file)
+    });
+    written.with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// The absolute path of `chosen`, or the default directory under the user's data directory.

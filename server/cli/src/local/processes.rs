@@ -1,7 +1,9 @@
 //! Starts and stops the processes of a local cluster, one per replica.
 
-use crate::local::manifest::Manifest;
+use crate::config::Config;
+use crate::local::manifest::{self, Manifest};
 use anyhow::{Context, Result, bail};
+use quorate_pmem_log::LogReader;
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -105,13 +107,20 @@ pub struct ClusterProcesses {
 }
 
 impl ClusterProcesses {
-    /// Writes the configuration files and starts all replicas.
+    /// Checks, without writing anything, that the cluster can start.
     ///
     /// # Errors
-    /// When a port is in use, or a file cannot be written.
-    pub fn start(manifest: &Manifest, directory: &Path, log_filter: &str) -> Result<Self> {
+    /// When a port is in use, or the replicas have logs but none of them can be used.
+    pub fn check(manifest: &Manifest, directory: &Path) -> Result<()> {
         check_ports(manifest)?;
+        check_logs(manifest, directory)
+    }
 
+    /// Brings the configuration files up to date, and starts all replicas.
+    ///
+    /// # Errors
+    /// When a file cannot be written, or a process cannot be started.
+    pub fn start(manifest: &Manifest, directory: &Path, log_filter: &str) -> Result<Self> {
         let mut replicas = Vec::new();
         for node in 1..=manifest.replicas {
             let home = directory.join(format!("replica-{node}"));
@@ -123,8 +132,10 @@ impl ClusterProcesses {
                 "cannot encode the replica's configuration as TOML; use --dir to choose a \
                  directory whose path is valid UTF-8",
             )?;
-            fs::write(&config, text)
-                .with_context(|| format!("cannot write {}", config.display()))?;
+            let settings = |text: &str| toml::from_str::<Config>(text).ok();
+            if !fs::read_to_string(&config).is_ok_and(|old| settings(&old) == settings(&text)) {
+                manifest::replace(&config, &text)?;
+            }
 
             let log = home.join("replica.log");
             replicas.push(ReplicaProcess::spawn(node, config, log, log_filter)?);
@@ -179,6 +190,19 @@ impl Drop for ClusterProcesses {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// One usable log is enough, because a replica with a broken disk must not keep the others down.
+fn check_logs(manifest: &Manifest, directory: &Path) -> Result<()> {
+    let mut first_error = None;
+    for node in 1..=manifest.replicas {
+        let log = manifest.config(directory, node).replica.directory;
+        if log.join("superblock").exists() {
+            let Err(error) = LogReader::open(&log) else { return Ok(()) };
+            first_error.get_or_insert(error);
+        }
+    }
+    first_error.map_or(Ok(()), |error| Err(error.into()))
 }
 
 fn check_ports(manifest: &Manifest) -> Result<()> {

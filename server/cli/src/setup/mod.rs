@@ -28,6 +28,7 @@ pub use names::Name;
 use crate::arguments::SetupArgs;
 use crate::config::{Config, MemberConfig};
 use crate::shell::quoted;
+use crate::versioned::{self, Migration};
 use anyhow::{Context, Result, bail, ensure};
 use authority::Authority;
 use quorate_resp::files;
@@ -60,6 +61,9 @@ const CONFIG: &str = "replica.toml";
 /// The files that each host gets a copy of.
 const SHARED: [&str; 3] = [CA_CERTIFICATE, SECRET, USERS];
 
+/// The changes to the roster's format. It is written without a version until there is one.
+const ROSTER_MIGRATIONS: [Migration; 0] = [];
+
 /// The hosts of the cluster.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -83,13 +87,9 @@ struct Member {
 impl Roster {
     fn read(directory: &Path) -> Result<Option<Self>> {
         let path = directory.join(ROSTER);
-        let parsed = read(&path)?.map(|text| toml::from_str(&text)).transpose();
-        parsed.with_context(|| {
-            format!(
-                "cannot parse {} (undo any manual edits, or restore it from a backup)",
-                path.display()
-            )
-        })
+        let advice = "Undo any manual edits, or restore it from a backup";
+        let parse = |text: String| versioned::parse(&path, &text, &ROSTER_MIGRATIONS, advice);
+        read(&path)?.map(parse).transpose()
     }
 
     /// Applies the command line, and returns the new members.
@@ -252,14 +252,17 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
     }
     warn_about_unknown_password(&args.dir)?;
     check_removed_names(args, &roster)?;
+    let configs = roster.members.iter().map(|member| updated_config(args, &roster, member));
+    let configs = configs.collect::<Result<Vec<_>>>()?;
+
     let renews_ca = signs && renew_ca_if_due(args)?;
     let header = "# Maintained by `quorate setup`. Do not edit.\n";
     write(&args.dir.join(ROSTER), &(header.to_owned() + &toml::to_string(&roster)?), PUBLIC)?;
 
-    for member in &roster.members {
+    for (member, config) in roster.members.iter().zip(configs) {
         let directory = args.host_directory(&member.host);
         let was_there = directory.exists();
-        let changed = write_host(args, &roster, member, &directory)?;
+        let changed = write_host(args, &roster, member, &config, &directory)?;
         let outcome = match (was_there, changed.is_empty()) {
             (false, _) => "created".to_owned(),
             (true, true) => "unchanged".to_owned(),
@@ -355,6 +358,7 @@ fn write_host(
     args: &SetupArgs,
     roster: &Roster,
     Member { node, host }: &Member,
+    config: &str,
     directory: &Path,
 ) -> Result<Vec<&'static str>> {
     create_directory(directory)?;
@@ -416,21 +420,28 @@ fn write_host(
         }
     }
 
-    let path = directory.join(CONFIG);
-    let settings = read(&path)?.unwrap_or_else(|| initial_settings(*node, host));
+    note(CONFIG, write(&directory.join(CONFIG), config, PUBLIC)?);
+    Ok(changed)
+}
+
+/// The text of a host's configuration file, with the roster's members.
+fn updated_config(args: &SetupArgs, roster: &Roster, member: &Member) -> Result<String> {
+    let path = args.host_directory(&member.host).join(CONFIG);
+    let settings = read(&path)?.unwrap_or_else(|| initial_settings(member.node, &member.host));
     let wanted: Vec<_> = roster.members.iter().map(|it| it.host.member(it.node)).collect();
     let is_current = |text: &str| Config::parse(text).map(|config| config.members == wanted);
-    if !is_current(&settings).unwrap_or(false) {
-        let text = without_members(&settings) + &roster.tables();
-        is_current(&text).with_context(|| {
-            format!(
-                "cannot update {} (correct this error in the file, then run this command again)",
-                path.display()
-            )
-        })?;
-        note(CONFIG, write(&path, &text, PUBLIC)?);
+    if is_current(&settings).unwrap_or(false) {
+        return Ok(settings);
     }
-    Ok(changed)
+
+    let text = without_members(&settings) + &roster.tables();
+    is_current(&text).with_context(|| {
+        format!(
+            "cannot update {} (correct this error in the file, then run this command again)",
+            path.display()
+        )
+    })?;
+    Ok(text)
 }
 
 /// The names in a certificate file; none if it doesn't exist.
