@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The calls in the source: file, call, number of calls, and their sites.
-const CALLS: [(&str, &str, usize, &[&str]); 14] = [
+const CALLS: [(&str, &str, usize, &[&str]); 17] = [
     ("group.rs", ".persist(", 1, &["a batch"]),
     ("log.rs", ".persist(", 1, &["a batch"]),
     // The default implementation of `adopt`.
@@ -25,6 +25,10 @@ const CALLS: [(&str, &str, usize, &[&str]); 14] = [
     ),
     // Two of these free a spare's space after an error. Otherwise the next open would remove it.
     ("segments.rs", "medium.remove(", 4, &["remove a segment, trimming"]),
+    // `migration.rs` explores these.
+    ("side_file.rs", ".persist(", 1, &[]),
+    ("side_file.rs", "medium.create(", 1, &[]),
+    ("side_file.rs", "medium.rename(", 1, &[]),
     (
         "superblock.rs",
         ".persist(",

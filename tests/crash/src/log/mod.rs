@@ -1,6 +1,7 @@
 //! Plugs the durable log into the crash explorer.
 
 mod flips;
+mod migration;
 mod model;
 mod mutants;
 mod pairs;
@@ -8,6 +9,7 @@ mod run;
 mod sites;
 
 pub use flips::{Flips, corrupt_every_file, flip_every_byte};
+pub use migration::migration;
 pub use model::{Mark, Model, Phase};
 pub use mutants::{HARMLESS, REDUNDANT, REORDERS, try_mutants};
 pub use pairs::corrupt_pairs;
@@ -98,7 +100,12 @@ impl Subject for LogSubject {
         // The other marks permit more states, or the same ones.
         matches!(
             mark,
-            Mark::Acknowledged(_) | Mark::Bootstrapped | Mark::Recovered(..) | Mark::Sealed(_)
+            Mark::Acknowledged(_)
+                | Mark::Bootstrapped
+                | Mark::Recovered(..)
+                | Mark::Sealed(_)
+                | Mark::Format(_)
+                | Mark::SideFile(_)
         )
     }
 
@@ -115,6 +122,7 @@ impl Subject for LogSubject {
         let mut run = Run::open(self, recorder, model)?;
         if continues {
             run.append_records()?;
+            run.finish_migration(model)?;
             run.reopen(true)?;
         }
         Ok(())

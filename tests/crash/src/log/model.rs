@@ -18,6 +18,8 @@ pub enum Phase {
     Trimming,
     /// Writing the bootstrap record.
     Bootstrap,
+    /// Changing the log's format.
+    Migrating,
     /// Closing.
     Closing,
 }
@@ -29,6 +31,7 @@ impl fmt::Display for Phase {
             Self::Running => "running",
             Self::Trimming => "trimming",
             Self::Bootstrap => "bootstrap",
+            Self::Migrating => "migrating",
             Self::Closing => "closing",
         })
     }
@@ -53,6 +56,31 @@ pub enum Mark {
     Recovered(usize, Option<Bytes>),
     /// The superblock records that everything below this position is durable.
     Sealed(u64),
+    /// The log is about to switch to this format.
+    Migrate(u32),
+    /// The log has this format for good.
+    Format(u32),
+    /// The side file is about to get these contents.
+    ReplaceSideFile(Bytes),
+    /// The side file has these contents for good.
+    SideFile(Option<Bytes>),
+}
+
+/// A value that changes atomically: a recovery returns either the old or the new one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Atomic<T> {
+    durable: T,
+    pub(super) next: Option<T>,
+}
+
+impl<T: PartialEq> Atomic<T> {
+    fn new(durable: T) -> Self {
+        Self { durable, next: None }
+    }
+
+    pub(super) fn allows(&self, found: &T) -> bool {
+        *found == self.durable || Some(found) == self.next.as_ref()
+    }
 }
 
 /// Contents of the log, without pending records.
@@ -110,6 +138,9 @@ pub struct Model {
     bootstrap_record: Option<Bytes>,
     next_bootstrap_record: Option<Bytes>,
     sealed: u64,
+    /// `None` until the log has been opened.
+    format: Option<Atomic<u32>>,
+    pub(super) side_file: Atomic<Option<Bytes>>,
 }
 
 /// Outcome of a matching recovery.
@@ -122,6 +153,11 @@ pub(super) struct Matched {
 impl Model {
     pub(super) fn phase(&self) -> Phase {
         self.phase
+    }
+
+    /// The format of a migration that is in progress.
+    pub(super) fn next_format(&self) -> Option<u32> {
+        self.format.as_ref()?.next
     }
 
     pub(super) fn pending(&self) -> usize {
@@ -166,6 +202,10 @@ impl Model {
             }
             Mark::SetBootstrapRecord(record) => self.next_bootstrap_record = Some(record.clone()),
             Mark::Bootstrapped => self.bootstrap_record = self.next_bootstrap_record.take(),
+            Mark::Migrate(next) => self.format.iter_mut().for_each(|it| it.next = Some(*next)),
+            Mark::Format(format) => self.format = Some(Atomic::new(*format)),
+            Mark::ReplaceSideFile(next) => self.side_file.next = Some(Some(next.clone())),
+            Mark::SideFile(contents) => self.side_file = Atomic::new(contents.clone()),
             Mark::Sealed(position) => self.sealed = self.sealed.max(*position),
             Mark::Recovered(count, bootstrap_record) => {
                 self.acknowledge(*count);
@@ -217,6 +257,10 @@ impl Model {
             && (bootstrap_record.is_none() || bootstrap_record != self.next_bootstrap_record)
         {
             return Err("the bootstrap record is wrong".to_owned());
+        }
+
+        if let Some(format) = self.format.as_ref().filter(|it| !it.allows(&log.format())) {
+            return Err(format!("the log has format {} instead of {format:?}", log.format()));
         }
 
         let mut entries = Vec::new();

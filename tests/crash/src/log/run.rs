@@ -12,13 +12,13 @@ use quorate_pmem_log::{Log, LogOptions, OpenError, Record, Report, SyncSteps, in
 use std::path::PathBuf;
 use std::sync::Arc;
 
-const NODE: NodeId = NodeId(3);
+pub(super) const NODE: NodeId = NodeId(3);
 const FRESH: Incarnation = Incarnation(0xfeed_beef_0bad_cafe);
 
 /// An open log with its expected state.
 pub(super) struct Run<'a> {
     subject: &'a LogSubject,
-    recorder: &'a Recorder<Mark>,
+    pub(super) recorder: &'a Recorder<Mark>,
     pub(super) model: Model,
     log: Option<Log>,
     steps: SyncSteps,
@@ -47,7 +47,7 @@ impl<'a> Run<'a> {
         Ok(run)
     }
 
-    fn mark(&mut self, mark: Mark) {
+    pub(super) fn mark(&mut self, mark: Mark) {
         self.model.observe(&mark);
         self.recorder.mark(mark);
     }
@@ -66,6 +66,7 @@ impl<'a> Run<'a> {
         }
 
         let matched = self.model.check(&recovered, &log)?;
+        self.mark(Mark::Format(log.format()));
         self.log = Some(log);
         (self.acknowledged, self.appended) = (0, 0);
         self.mark(Mark::Recovered(matched.pending, matched.bootstrap_record));
@@ -73,7 +74,8 @@ impl<'a> Run<'a> {
         let report = self.inspect()?;
         self.mark(Mark::Sealed(report.map_or(0, |report| report.ends_at)));
         self.mark(Mark::Phase(Phase::Running));
-        Ok(())
+        self.check_side_file()?;
+        self.check_segment_formats()
     }
 
     /// Inspects the log offline. `None` if it is not formatted yet.
@@ -85,11 +87,11 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn log(&mut self) -> &mut Log {
+    pub(super) fn log(&mut self) -> &mut Log {
         self.log.as_mut().expect("the log is open between operations")
     }
 
-    fn append(&mut self, record: Record, commit_slot: Slot) -> Result<(), String> {
+    pub(super) fn append(&mut self, record: Record, commit_slot: Slot) -> Result<(), String> {
         self.mark(Mark::Append(record.clone(), commit_slot));
         let appended = self.log().append(&record, commit_slot);
         self.appended = appended.map_err(|error| format!("the append failed: {error}"))?.0;
@@ -119,7 +121,7 @@ impl<'a> Run<'a> {
         self.update_acknowledged()
     }
 
-    fn wait(&mut self) -> Result<(), String> {
+    pub(super) fn wait(&mut self) -> Result<(), String> {
         self.flush()?;
         while self.acknowledged < self.appended {
             self.step()?;
@@ -128,7 +130,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn trim(&mut self, below: Slot) -> Result<(), String> {
+    pub(super) fn trim(&mut self, below: Slot) -> Result<(), String> {
         self.mark(Mark::Trim(below));
 
         self.mark(Mark::Phase(Phase::Trimming));
@@ -140,7 +142,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn bootstrap(&mut self, record: Bytes) -> Result<(), String> {
+    pub(super) fn bootstrap(&mut self, record: Bytes) -> Result<(), String> {
         self.mark(Mark::SetBootstrapRecord(record.clone()));
 
         self.mark(Mark::Phase(Phase::Bootstrap));

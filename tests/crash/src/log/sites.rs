@@ -14,6 +14,8 @@ fn kind(name: &str) -> Option<&'static str> {
     match name {
         "superblock.new" => Some("new superblock"),
         "superblock" => Some("superblock"),
+        "application.new" => Some("new side file"),
+        "application" => Some("side file"),
         _ if name.starts_with("segment-") => Some("segment"),
         _ if name.starts_with("spare-") => Some("spare"),
         _ => None,
@@ -25,6 +27,7 @@ pub(super) fn site(phase: Phase, durable: &Durable<'_>) -> Option<String> {
         Durable::Persist { name, offset, bytes } => match kind(name)? {
             "segment" if phase == Phase::Opening => "persist the recovered tail".to_owned(),
             "segment" => "a batch".to_owned(),
+            "new side file" => "a side file's contents".to_owned(),
             "spare" if offset == 0 && bytes == HEADER_BYTES => "a segment's header".to_owned(),
             "spare" => "zeros of a new segment".to_owned(),
             "superblock" if bytes == 2 * COPY_BYTES => "the recovered superblock".to_owned(),
