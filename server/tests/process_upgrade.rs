@@ -9,8 +9,9 @@ use crate::process::{Cluster, PATIENCE, QUORATE, quorate, wait};
 use crate::process_backup::ran;
 use quorate::options::PROTOCOL_NEWEST;
 use quorate_store::VERSION;
+use std::process::Command;
 
-/// The newest protocol version of release 0.1.
+/// The newest protocol version of the commit that `.ci/upgrade` starts from.
 const RELEASED_PROTOCOL: u16 = 2;
 
 /// Restarts `node` with `protocol_max = version`.
@@ -128,6 +129,11 @@ fn activate_names_the_older_replica() {
 #[ignore = "needs a build of the release: `.ci/run upgrade`"]
 fn a_cluster_of_the_release_is_upgraded_and_downgraded_under_load() {
     let released = std::env::var("QUORATE_RELEASED").expect("the released binary");
+    let stopped_at_once = match std::env::var("QUORATE_PROCEDURE").as_deref() {
+        Ok("rolling") => 1,
+        Ok("stop-all") => 3,
+        other => panic!("QUORATE_PROCEDURE is {other:?}"),
+    };
     let mut cluster = Cluster::prepare("upgrade-release", "file", |config| {
         // Each binary has to read the other's checkpoints, and fetch them from it.
         config.unstable.checkpoint_slots = Some(100);
@@ -141,16 +147,26 @@ fn a_cluster_of_the_release_is_upgraded_and_downgraded_under_load() {
 
     let held_back = Some(RELEASED_PROTOCOL);
     for (binary, protocol_max) in [(QUORATE, held_back), (&released, held_back), (QUORATE, None)] {
-        for node in 1..=3 {
-            cluster.kill(node);
-            load.advance(2_000);
-            cluster.replica(node).binary = binary.into();
-            restart(&mut cluster, node, protocol_max);
-            // This way, each binary gets to lead the other at some point.
-            let (to, address) = (node.to_string(), cluster.address(node));
-            let transfer = || quorate(&["transfer", "--to", &to, "--addr", &address]);
-            cluster.wait("it leads", || transfer().status.success().then_some(()));
-            load.advance(500);
+        for nodes in [1, 2, 3].chunks(stopped_at_once) {
+            for &node in nodes {
+                cluster.kill(node);
+                // The replica falls behind by many checkpoints while the others have a quorum.
+                if node == nodes[0] {
+                    load.advance(2_000);
+                }
+            }
+            for &node in nodes {
+                cluster.replica(node).binary = binary.into();
+                restart(&mut cluster, node, protocol_max);
+            }
+            // This way, each replica gets to lead with each binary.
+            for &node in nodes {
+                let (to, address) = (node.to_string(), cluster.address(node));
+                let transfer = ["transfer", "--to", &to, "--addr", &address];
+                let run = || Command::new(binary).args(transfer).output().unwrap();
+                cluster.wait("it leads", || run().status.success().then_some(()));
+                load.advance(500);
+            }
         }
     }
 

@@ -154,7 +154,10 @@ impl Replica {
 
     fn start(&mut self) {
         assert!(self.child.is_none(), "replica {} runs already", self.config.replica.node);
-        let text = toml::to_string(&self.config).expect("a configuration");
+        let mut text = toml::to_string(&self.config).expect("a configuration");
+        if self.binary != QUORATE {
+            text = without_defaults(&text);
+        }
         fs::write(&self.file, text).expect("the configuration is written");
         let mut command = if let Some(namespace) = &self.namespace {
             let mut command = Command::new("ip");
@@ -594,6 +597,23 @@ pub fn voters(configuration: &Configuration) -> Option<Vec<u16>> {
 /// Runs the binary to completion.
 pub fn quorate(arguments: &[&str]) -> Output {
     Command::new(QUORATE).args(arguments).stdin(Stdio::null()).output().expect("quorate runs")
+}
+
+/// Removes each key that has its default value, because an older release may not know it.
+fn without_defaults(text: &str) -> String {
+    let whole: toml::Table = text.parse().expect("a configuration");
+    let mut config = whole.clone();
+    for (section, keys) in &whole {
+        for key in keys.as_table().into_iter().flat_map(toml::Table::keys) {
+            let mut shorter = config.clone();
+            shorter[section].as_table_mut().expect("a table").remove(key);
+            let parsed = toml::from_str::<Config>(&shorter.to_string());
+            if parsed.is_ok_and(|it| toml::to_string(&it).is_ok_and(|it| it == text)) {
+                config = shorter;
+            }
+        }
+    }
+    config.to_string()
 }
 
 /// A number from the environment, to configure longer runs.
