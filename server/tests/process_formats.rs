@@ -8,7 +8,7 @@ use quorate_cli::local::manifest::Manifest;
 use quorate_cli::problem::ServerStatus;
 use quorate_machine::KvMachine;
 use quorate_store::{Item, Limits};
-use quorate_support::{generations, recorded};
+use quorate_support::{generation, generations, recorded};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -115,14 +115,14 @@ fn every_directory_opens_in_place() {
 #[test]
 fn corruption_below_the_checkpoint_is_reported_and_does_not_affect_a_replay() {
     let (mut cluster, directory) = replica();
-    copy_files(&recorded("5/directory"), &directory);
+    copy_files(&generation(5).join("directory"), &directory);
     fs::remove_file(directory.join("segment-0000000000000001")).unwrap();
     let printed = ran(&["log", "verify", &text(&directory)], 1);
     assert!(printed.contains("CORRUPT: ") && !printed.contains("repaired"), "{printed}");
-    assert_eq!(replay(&directory), contents_of(&recorded("5")));
+    assert_eq!(replay(&directory), contents_of(&generation(5)));
 
     // The replica discards these entries.
-    assert_serves_the_keys(&mut cluster, &recorded("5"));
+    assert_serves_the_keys(&mut cluster, &generation(5));
     ran(&["log", "verify", &text(&directory)], 0);
 }
 
@@ -130,7 +130,7 @@ fn corruption_below_the_checkpoint_is_reported_and_does_not_affect_a_replay() {
 fn a_replay_does_not_stop_silently_at_corruption() {
     for (segment, expected) in [(5, "the log is corrupt at slot"), (6, "the end of the log")] {
         let (_cluster, directory) = replica();
-        copy_files(&recorded("5/directory"), &directory);
+        copy_files(&generation(5).join("directory"), &directory);
         fs::remove_file(directory.join(format!("segment-{segment:016}"))).unwrap();
         let printed = ran(&["replay", &text(&directory)], 2);
         assert!(printed.contains(expected), "{printed}");
@@ -153,7 +153,7 @@ fn restored_replica(backup: &Path) -> (Cluster, PathBuf) {
 
 #[test]
 fn every_backup_restores() {
-    for generation in [vec![recorded("3")], generations()].concat() {
+    for generation in [vec![generation(3)], generations()].concat() {
         let (mut cluster, directory) = restored_replica(&generation.join("backup"));
         ran(&["log", "verify", &text(&directory)], 0);
         assert_serves_the_keys(&mut cluster, &generation);
@@ -163,7 +163,7 @@ fn every_backup_restores() {
 /// This backup has three blocks.
 #[test]
 fn large_backup_of_generation_3_restores() {
-    let (mut cluster, _) = restored_replica(&recorded("3/backup-large"));
+    let (mut cluster, _) = restored_replica(&generation(3).join("backup-large"));
     cluster.start_all();
     let value = Client::new(&cluster.address(1)).insist("GET large");
     assert!(value == Reply::text(&"0123456789".repeat(14_000)));
@@ -174,7 +174,7 @@ fn corrupt_backup_of_generation_3_is_refused() {
     let (mut cluster, directory) = replica();
     let replica = cluster.replica(1);
     fs::write(&replica.file, toml::to_string(&replica.config).unwrap()).unwrap();
-    let mut backup = fs::read(recorded("3/backup-large")).unwrap();
+    let mut backup = fs::read(generation(3).join("backup-large")).unwrap();
     backup[100_000] ^= 1;
     let file = directory.with_file_name("backup");
     fs::write(&file, backup).unwrap();
@@ -185,7 +185,7 @@ fn corrupt_backup_of_generation_3_is_refused() {
 #[test]
 fn directory_of_generation_3_is_refused_untouched() {
     let (mut cluster, directory) = replica();
-    let superblock = fs::read(recorded("3/superblock")).unwrap();
+    let superblock = fs::read(generation(3).join("superblock")).unwrap();
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("superblock"), &superblock).unwrap();
     let replica = cluster.replica(1);
@@ -199,7 +199,7 @@ fn directory_of_generation_3_is_refused_untouched() {
 
 #[test]
 fn a_restored_directory_without_its_checkpoint_is_not_taken_for_an_empty_one() {
-    let (mut cluster, directory) = restored_replica(&recorded("backup"));
+    let (mut cluster, directory) = restored_replica(&generation(5).join("backup"));
     for file in fs::read_dir(&directory).unwrap().map(Result::unwrap) {
         if file.file_name().to_string_lossy().starts_with("checkpoint-") {
             fs::remove_file(file.path()).unwrap();

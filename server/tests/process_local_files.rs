@@ -7,7 +7,7 @@ use crate::process_backup::{ran, text};
 use crate::process_formats::copy_files;
 use crate::process_operations::free_base_port;
 use quorate_cli::local::manifest::Manifest;
-use quorate_support::{generations, recorded};
+use quorate_support::{generation, generations};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::fs;
@@ -94,8 +94,9 @@ fn changed_manifest_keeps_its_format() {
 
 #[test]
 fn refused_log_leaves_a_local_cluster_untouched() {
-    let (root, _) = local_cluster(&recorded("4"));
-    fs::copy(recorded("3/superblock"), root.path().join("replica-1/log/superblock")).unwrap();
+    let (root, _) = local_cluster(&generation(4));
+    fs::copy(generation(3).join("superblock"), root.path().join("replica-1/log/superblock"))
+        .unwrap();
     let command = ["cluster", "--base-port", &free_base_port().to_string()];
     assert_refused_untouched(root.path(), &command, "take a backup");
 }

@@ -38,23 +38,24 @@ fn formats() -> PathBuf {
 /// If there are none.
 pub fn generations() -> Vec<PathBuf> {
     /// The directories of earlier generations migrate through a backup.
-    const OLDEST: u32 = 5;
+    const OLDEST: u32 = 4;
 
     let entries = std::fs::read_dir(formats()).expect("the recorded files").flatten();
     let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let mut numbers: Vec<u32> = numbers.filter(|number| *number >= OLDEST).collect();
     numbers.sort_unstable();
     assert_eq!(numbers.first(), Some(&OLDEST));
-    numbers.iter().map(|number| formats().join(number.to_string())).collect()
+    numbers.into_iter().map(generation).collect()
 }
 
-/// The path of a recorded file. `name` is relative to `tests/formats`, but the folder may be left
-/// out for a file in `wire`, or to get the newest generation's file of that name.
+/// The folder with the files that a release of this generation has stored.
+pub fn generation(number: u32) -> PathBuf {
+    formats().join(number.to_string())
+}
+
+/// The path of a recorded sample, such as a list of encodings.
 pub fn recorded(name: &str) -> PathBuf {
-    let folders =
-        generations().into_iter().rev().chain(["wire", "0.1"].map(|it| formats().join(it)));
-    let mut paths = folders.map(|folder| folder.join(name));
-    paths.find(|path| path.exists()).unwrap_or_else(|| formats().join(name))
+    formats().join("0.1").join(name)
 }
 
 /// Extracts a recorded archive into `directory`.
