@@ -16,7 +16,7 @@ use pending::PendingWork;
 use quorate_consensus::Ballot;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 const SEGMENT_PREFIX: &str = "segment-";
 const SPARE_PREFIX: &str = "spare-";
@@ -52,8 +52,6 @@ pub(crate) struct SegmentAllocator {
     medium: Arc<dyn Medium>,
     geometry: Geometry,
     superblock: Mutex<SuperblockStore>,
-    /// The format of new segments, which is never above the durable superblock's.
-    pub(crate) format: AtomicU32,
     /// `None` on a volatile medium, which no later process reads.
     watermark: Option<Watermark>,
     /// The packed promise in the superblock, so that most batches need no lock.
@@ -125,7 +123,6 @@ impl SegmentAllocator {
             prefaults: AtomicBool::new(is_kept),
             medium,
             geometry,
-            format: AtomicU32::new(superblock.current.format),
             superblock: Mutex::new(superblock),
             spares: Mutex::new(spares),
             spares_max: AtomicUsize::new(SPARES_MIN),
@@ -247,12 +244,8 @@ impl SegmentAllocator {
 
     /// Turns the file of `spare` into segment `number`.
     fn install(&self, spare: &Spare, number: u64, previous_end: u64) -> io::Result<()> {
-        let header = SegmentHeader {
-            format: self.format.load(Ordering::Relaxed),
-            number,
-            previous_end,
-            recycled: spare.recycled,
-        };
+        let format = self.superblock().current.segment_format();
+        let header = SegmentHeader { format, number, previous_end, recycled: spare.recycled };
         let header = header.encode(&self.geometry);
         spare.area.write(0, &header)?;
         spare.area.persist(0, header.len() as u64)?;

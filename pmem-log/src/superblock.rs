@@ -101,6 +101,12 @@ enum Unreadable {
 }
 
 impl Superblock {
+    /// The format of a new segment. Without a bootstrap record, the log may still switch to an
+    /// older format, whose releases must then be able to read the segments that it already has.
+    pub(crate) fn segment_format(&self) -> u32 {
+        if self.bootstrap_record.is_some() { self.format } else { FORMAT_OLDEST }
+    }
+
     pub(crate) fn identity(&self) -> Identity {
         let Self { node, incarnation, bootstrap_record, .. } = self;
         Identity {

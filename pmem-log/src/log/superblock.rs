@@ -7,13 +7,12 @@ use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST};
 use crate::superblock::BOOTSTRAP_RECORD_BYTES_MAX;
 use bytes::Bytes;
 use quorate_consensus::{Incarnation, Slot};
-use std::sync::atomic::Ordering;
 
 impl Log {
-    /// The format that the log is stored in.
+    /// The format that the log is stored in. This may wait for a write of the superblock.
     #[must_use]
     pub fn format(&self) -> u32 {
-        self.allocator.format.load(Ordering::Relaxed)
+        self.allocator.superblock().current.format
     }
 
     /// Switches the log to `format`, after which releases that don't read that format refuse it.
@@ -39,9 +38,7 @@ impl Log {
             store.current.format = format;
             store.write().inspect_err(|_| store.current.format = before)
         };
-        written.map_err(|error| self.fail_unless_full(&error))?;
-        self.allocator.format.store(format, Ordering::Relaxed);
-        Ok(())
+        written.map_err(|error| self.fail_unless_full(&error))
     }
 
     /// Stores the bootstrap record of the cluster. It is durable when this returns. Storing the
