@@ -3,7 +3,8 @@
 
 use anyhow::{Result, bail};
 use quorate_benches_commit::{
-    Latency, Load, follow, measure, measure_shard, run_lockstep, run_waves, serve_loads,
+    Latency, Load, compare_encryption, follow, measure, measure_shard, run_lockstep, run_waves,
+    serve_loads,
 };
 use std::process::Command;
 use std::time::Duration;
@@ -15,6 +16,7 @@ const USAGE: &str = "usage: quorate-benches-commit COMMAND
   lockstep MODE COMMITS        Alternate the replicas, for .ci/instructions. With --pause, wait for
                                a line of input after the warm-up
   waves COMMANDS WAVES         Commit full batches of empty commands, for .ci/instructions
+  encryption SECONDS ROUNDS    Compare throughput over TCP with and without secrets
   nics ID ADDRESS...           Run one replica for benches/nics/run
 
 MODE is memory, emulated or passive.";
@@ -37,6 +39,9 @@ fn main() -> Result<()> {
             Ok(())
         }
         ["waves", commands, waves] => run_waves(commands.parse()?, waves.parse()?),
+        ["encryption", seconds, rounds] => {
+            compare_encryption(Duration::try_from_secs_f64(seconds.parse()?)?, rounds.parse()?)
+        }
         ["nics", node, ..] => serve_loads(node.parse()?, &arguments[2..]),
         ["follow", ..] => follow(&arguments[1..]),
         _ => bail!(USAGE),
