@@ -746,6 +746,10 @@ impl Transport for RdmaTransport {
         self.full_poll = true;
     }
 
+    fn announce_recovery(&mut self, lost: u64, successor: u64) -> bool {
+        self.tcp.announce_recovery(lost, successor)
+    }
+
     fn advertise(&mut self, address: &str) {
         self.tcp.advertise(address);
         self.full_poll = true;

@@ -58,11 +58,11 @@ pub(crate) enum LinkError {
     )]
     NoCertificate,
     #[error(
-        "cluster {theirs:016x} lost its majority and was recovered as cluster {ours:016x}, but \
-         the rejected replica still has the old data: move its directory aside, start it with an \
-         empty one, then add it as a member"
+        "cluster {lost:016x} lost its majority and was recovered as cluster {successor:016x}, but \
+         replica {node} still has the old data: move its directory aside, start it with an empty \
+         one, then add it as a member"
     )]
-    RecoveredCluster { theirs: u64, ours: u64 },
+    RecoveredCluster { node: NodeId, lost: u64, successor: u64 },
     #[error(
         "wrong cluster: expected cluster {ours:016x}, but got {theirs:016x}. Check the member \
          addresses and data directories"

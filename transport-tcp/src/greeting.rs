@@ -3,6 +3,7 @@
 use crate::connection::truncated;
 use crate::error::LinkError;
 use crate::receiver::printable;
+use crate::recovery::Recoveries;
 use crate::secret::End;
 use crate::stream::Stream;
 use crate::throwaway;
@@ -26,6 +27,10 @@ pub(crate) struct Greeting {
     pub(crate) unsent: Vec<u8>,
     /// The address that the peer has advertised; empty if it has not.
     pub(crate) address: String,
+    /// What the peer's first greeting says about lost clusters.
+    pub(crate) recoveries: Recoveries,
+    /// The extension of our first greeting, until that is queued.
+    extension: Vec<u8>,
     received: Vec<u8>,
     /// The dialer's first greeting and the listener's answer, exactly as they were sent.
     opening: Vec<u8>,
@@ -33,7 +38,7 @@ pub(crate) struct Greeting {
 }
 
 impl Greeting {
-    pub(crate) fn new(stream: Stream, deadline: Instant, nonce: u64) -> Self {
+    pub(crate) fn new(stream: Stream, deadline: Instant, nonce: u64, known: &Recoveries) -> Self {
         Self {
             stream,
             deadline,
@@ -42,6 +47,8 @@ impl Greeting {
             sent: None,
             unsent: Vec::new(),
             address: String::new(),
+            recoveries: Recoveries::default(),
+            extension: known.encode(),
             received: Vec::with_capacity(HELLO_BYTES),
             opening: Vec::new(),
             has_begun_proofs: false,
@@ -53,11 +60,13 @@ impl Greeting {
     pub(crate) fn queue(&mut self, hello: &Hello, text: &str) {
         let text = truncated(text);
         let length = text.len() as u16;
-        let header = match hello.rejection {
-            Some(_) => Hello { rejection: Some(length), ..*hello },
-            None => Hello { address_bytes: length, ..*hello },
+        let extension = std::mem::take(&mut self.extension);
+        let extension_bytes = extension.len() as u16;
+        let (header, extension) = match hello.rejection {
+            Some(_) => (Hello { rejection: Some(length), ..*hello }, &[][..]),
+            None => (Hello { address_bytes: length, extension_bytes, ..*hello }, &extension[..]),
         };
-        let bytes = [&header.encode(), text.as_bytes()].concat();
+        let bytes = [&header.encode(), text.as_bytes(), extension].concat();
         self.unsent.extend_from_slice(&bytes);
         if !self.has_begun_proofs {
             self.opening.extend_from_slice(&bytes);
@@ -113,6 +122,8 @@ impl Greeting {
                     }
                     if !self.has_begun_proofs {
                         self.opening.extend_from_slice(&self.received);
+                        let extension = &self.received[text_end..];
+                        self.recoveries = Recoveries::decode(extension).unwrap_or_default();
                     }
                     self.received.clear();
                     return Ok(Some(hello));

@@ -41,6 +41,7 @@ pub mod pem;
 mod queue;
 mod readiness;
 mod receiver;
+mod recovery;
 mod resolver;
 mod secret;
 mod stream;

@@ -49,10 +49,14 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
     /// Schedules a knock on a peer with a higher ID. Usually the peer dials us before it is due.
     pub(crate) fn knock_later(&mut self, index: usize) {
+        self.knock_after(index, BACK_OFF_MAX);
+    }
+
+    pub(crate) fn knock_after(&mut self, index: usize, delay: Duration) {
         let is_wanted = self.local < self.peers[index].id && !self.address.is_empty();
         let slot = self.peers[index].channel(Channel::Data);
         if is_wanted && slot.connection.is_none() && slot.ready.is_none() {
-            slot.dial = Dial::Waiting(Instant::now() + BACK_OFF_MAX);
+            slot.dial = Dial::Waiting(Instant::now() + delay);
             self.unsettled = true;
         }
     }
@@ -212,7 +216,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         stream.register(self.poller.readiness(token))?;
 
         let stream = self.secure(stream, None)?;
-        let greeting = Greeting::new(stream, now + GREETING_TIMEOUT, new_nonce()?);
+        let greeting =
+            Greeting::new(stream, now + GREETING_TIMEOUT, new_nonce()?, &self.recoveries);
         self.acceptor.pending.push(Pending { token, greeting, unproven: None });
         Ok(())
     }
@@ -268,6 +273,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 return Err(LinkError::NoProof { from });
             };
             let proof = secret.proof(key, End::Listener, &transcript);
+            if let Some(reason) = self.lost_cluster(&pending.greeting, &opening) {
+                self.accept_recovery(&pending.greeting, &opening);
+                let _ = pending.greeting.send(&Hello { proof, ..sent }, "");
+                return Err(reason);
+            }
             self.admit_or_reject(&mut pending.greeting, &opening, sent)?;
             pending.greeting.send(&Hello { proof, ..sent }, "")?;
             return self.accept_peer(pending, &opening);
@@ -286,15 +296,24 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             address_bytes: 0,
             extension_bytes: 0,
         };
-        // Don't reject an unknown peer until we have seen its proof, because we report it only if
-        // it knows the secret.
-        if self.secret.is_none() || !self.is_unknown_peer(&pending.greeting, hello) {
-            self.admit_or_reject(&mut pending.greeting, hello, reply)?;
-        }
-
+        let lost = self.lost_cluster(&pending.greeting, hello);
         if self.secret.is_none() {
+            if let Some(reason) = lost {
+                if self.is_certified(hello, &pending.greeting.stream) {
+                    self.accept_recovery(&pending.greeting, hello);
+                }
+                let _ = pending.greeting.send(&reply, "");
+                return Err(reason);
+            }
+            self.admit_or_reject(&mut pending.greeting, hello, reply)?;
             pending.greeting.send(&reply, "")?;
             return self.accept_peer(pending, hello);
+        }
+
+        // An unknown peer and the news of a recovery only count with a proof of the secret, so
+        // their rejection has to wait for it.
+        if lost.is_none() && !self.is_unknown_peer(&pending.greeting, hello) {
+            self.admit_or_reject(&mut pending.greeting, hello, reply)?;
         }
         reply.proof = PROOF_REQUESTED;
         pending.greeting.send(&reply, "")?;
@@ -406,16 +425,17 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
     }
 
+    /// Whether a dialing peer has the certificate of a member, or needs none.
+    fn is_certified(&self, hello: &Hello, stream: &Stream) -> bool {
+        let index = self.peer_index(hello.from);
+        self.tls.is_none() || index.is_some_and(|index| self.check_name(index, stream).is_ok())
+    }
+
     fn check_cluster(&self, theirs: u64) -> Result<(), LinkError> {
         if theirs == 0 || self.cluster == 0 || theirs == self.cluster {
             return Ok(());
         }
-        let ours = self.cluster;
-
-        if self.recovered_from == Some(theirs) {
-            return Err(LinkError::RecoveredCluster { theirs, ours });
-        }
-        Err(LinkError::WrongCluster { theirs, ours })
+        Err(LinkError::WrongCluster { theirs, ours: self.cluster })
     }
 
     fn record_rejection(&mut self, reason: &str) {
@@ -447,12 +467,17 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
         match next {
             Ok(dial) => self.peers[index].channel(channel).dial = dial,
-            Err(reason) => self.dial_failed(index, channel, &reason.to_string()),
+            Err(reason) => self.dial_failed(index, channel, &reason),
         }
     }
 
-    fn dial_failed(&mut self, index: usize, channel: Channel, reason: &str) {
+    fn dial_failed(&mut self, index: usize, channel: Channel, error: &LinkError) {
+        let reason = &error.to_string();
         if self.local < self.peers[index].id {
+            // A replica of a lost cluster stops dialing, so only a knock finds this out.
+            if matches!(error, LinkError::RecoveredCluster { .. }) {
+                self.peers[index].note_failure(reason);
+            }
             // Counting this as a failure makes the next attempt use the peer's next address.
             self.peers[index].channel(channel).back_off(&mut self.random, None);
             return self.knock_later(index);
@@ -498,7 +523,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
         let nonce = new_nonce()?;
         let stream = self.secure(stream, Some(host(address)))?;
-        let mut greeting = Greeting::new(stream, now + CONNECT_TIMEOUT, nonce);
+        let mut greeting = Greeting::new(stream, now + CONNECT_TIMEOUT, nonce, &self.recoveries);
         let hello = Hello {
             versions: self.versions,
             channel,
@@ -540,6 +565,15 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
         let Some(hello) = received? else { return Ok(Dial::Greeting(greeting)) };
         let version = self.agree_on_version(&hello)?;
+        // The new cluster may have given the address to a replica with another ID.
+        if let Some(reason) = self.lost_cluster(&greeting, &hello) {
+            if !self.check_listener(&mut greeting, &hello)? {
+                return Ok(Dial::Greeting(greeting));
+            }
+            self.accept_recovery(&greeting, &hello);
+            return Err(reason);
+        }
+
         let id = self.peers[index].id;
         if hello.from != id {
             return Err(LinkError::WrongAddress { found: hello.from, id });

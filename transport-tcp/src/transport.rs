@@ -6,6 +6,7 @@ use crate::greeting::Pending;
 use crate::queue::SEND_QUEUE_BYTES_MAX;
 use crate::readiness::WakeUps;
 use crate::receiver::ReceiveError;
+use crate::recovery::Recoveries;
 use crate::wire::{HEADER_BYTES, SIDE_MESSAGE_BYTES_MAX};
 use crate::{
     BindError, ByteStream, Connector, Readiness, Secret, Statistics, StreamOptions, Tls, tokens,
@@ -125,8 +126,7 @@ pub struct StreamTransport<C: ?Sized> {
     pub(crate) versions: WireVersions,
     pub(crate) secret: Option<Secret>,
     pub(crate) tls: Option<Tls>,
-    /// ID of the cluster that this one was recovered from.
-    pub(crate) recovered_from: Option<u64>,
+    pub(crate) recoveries: Recoveries,
     /// See [`Transport::advertise`]. Empty until then.
     pub(crate) address: String,
     pub(crate) connector: Box<C>,
@@ -174,7 +174,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             versions: WIRE_VERSIONS,
             secret,
             tls,
-            recovered_from: None,
+            recoveries: Recoveries::default(),
             address: String::new(),
             buffer_pool: OnceLock::new(),
             connector,
@@ -507,7 +507,9 @@ fn check_peers(local: NodeId, given: Vec<(NodeId, String)>) -> Result<Vec<Peer>,
 impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
     fn set_cluster(&mut self, cluster: u64, recovered_from: Option<u64>) {
         self.cluster = cluster;
-        self.recovered_from = recovered_from;
+        if let Some(lost) = recovered_from {
+            self.recoveries.add(lost, cluster);
+        }
         for index in 0..self.peers.len() {
             for channel in CHANNELS {
                 let connection = &self.peers[index].channel(channel).connection;
@@ -525,10 +527,16 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
         }
     }
 
+    fn announce_recovery(&mut self, lost: u64, successor: u64) -> bool {
+        self.recoveries.add(lost, successor);
+        true
+    }
+
     fn advertise(&mut self, address: &str) {
         if self.address != address {
             address.clone_into(&mut self.address);
-            (0..self.peers.len()).for_each(|index| self.knock_later(index));
+            // If our cluster was recovered meanwhile, we must hear of it before an election ends.
+            (0..self.peers.len()).for_each(|index| self.knock_after(index, Duration::ZERO));
         }
     }
 

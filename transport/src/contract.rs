@@ -157,6 +157,15 @@ pub enum Event {
         /// a replica.
         address: Option<String>,
     },
+    /// This replica's cluster was recovered as another one, so this replica must stop for good.
+    /// Only report this if the sender has authenticated as a peer would have to. See
+    /// [`Transport::announce_recovery`].
+    Recovered {
+        /// The replica that said so. It need not be a peer.
+        peer: NodeId,
+        /// The ID of the new cluster.
+        successor: u64,
+    },
 }
 
 impl Event {
@@ -170,7 +179,8 @@ impl Event {
             | Self::Written { peer, .. }
             | Self::Receiving { peer, .. }
             | Self::Completed { peer, .. }
-            | Self::UnknownPeer { peer, .. } => *peer,
+            | Self::UnknownPeer { peer, .. }
+            | Self::Recovered { peer, .. } => *peer,
         }
     }
 }
@@ -567,6 +577,15 @@ pub trait Transport: Send {
     /// `recovered_from` is the cluster that this one replaced after a quorum loss. Its members are
     /// rejected, and told why.
     fn set_cluster(&mut self, _cluster: u64, _recovered_from: Option<u64>) {}
+
+    /// Adds `lost` to the clusters that `successor` has replaced. This replica may belong to either.
+    ///
+    /// Returns whether the transport's handshake gives the replicas of `lost` an
+    /// [`Event::Recovered`], even if they are not peers. Otherwise the caller adds them as peers,
+    /// and tells them itself.
+    fn announce_recovery(&mut self, _lost: u64, _successor: u64) -> bool {
+        false
+    }
 
     /// Tells the transport this replica's address, once the replica belongs to a cluster.
     ///

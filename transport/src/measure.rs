@@ -139,7 +139,8 @@ impl<'t> End<'t> {
                 Event::Written { .. }
                 | Event::Receiving { .. }
                 | Event::Completed { .. }
-                | Event::UnknownPeer { .. } => {}
+                | Event::UnknownPeer { .. }
+                | Event::Recovered { .. } => {}
             }
         }
     }

@@ -387,6 +387,8 @@ impl Inner {
                     shard.report_unknown_peer(peer, address.as_deref());
                 }
             }
+            // Each shard is a cluster of its own, so the hosts' connection belongs to none.
+            Event::Recovered { .. } => {}
         }
     }
 

@@ -12,6 +12,7 @@ mod encryption;
 mod partition;
 mod peers;
 mod pipes;
+mod recovery;
 mod streams;
 mod tls;
 mod versions;

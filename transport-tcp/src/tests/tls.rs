@@ -16,7 +16,7 @@ const CA: &[u8] = include_bytes!("certificates/ca.crt");
 pub(super) const REPLICA: [&[u8]; 2] =
     [include_bytes!("certificates/replica.crt"), include_bytes!("certificates/replica.key")];
 /// A certificate of another CA.
-const OTHER: [&[u8]; 2] =
+pub(super) const OTHER: [&[u8]; 2] =
     [include_bytes!("certificates/other.crt"), include_bytes!("certificates/other.key")];
 
 pub(super) fn tls([certificate, key]: [&'static [u8]; 2]) -> Tls {

@@ -78,6 +78,7 @@ impl Net {
             | Event::Written { peer, .. }
             | Event::Receiving { peer, .. }
             | Event::UnknownPeer { peer, .. }
+            | Event::Recovered { peer, .. }
             | Event::Completed { peer, .. } => *peer != gone,
         });
     }
