@@ -426,8 +426,8 @@ quorate_code quorate_skip_slot(const char *directory, uint64_t slot);
 // the others with empty directories and states, and add them with quorate_add_member().
 //
 // If acknowledged commands may be lost and `accept_loss` is 0, this changes nothing and fails with
-// QUORATE_INVALID. If it fails midway, call it again with the same directories. Never start a
-// majority of the old replicas afterwards, because they would form a second cluster.
+// QUORATE_INVALID. If it fails midway, call it again with the same directories. An old replica
+// that reaches the new cluster afterwards stops voting and serving for good, and keeps its data.
 quorate_code quorate_recover(const char *const *directories, int accept_loss);
 
 // Writes the last commit of an on-disk state machine to the file `path`, like quorate_backup(),

@@ -31,8 +31,8 @@ pub unsafe extern "C" fn quorate_skip_slot(directory: *const c_char, slot: u64) 
 /// the others with empty directories and states, and add them with quorate_add_member().
 ///
 /// If acknowledged commands may be lost and `accept_loss` is 0, this changes nothing and fails with
-/// QUORATE_INVALID. If it fails midway, call it again with the same directories. Never start a
-/// majority of the old replicas afterwards, because they would form a second cluster.
+/// QUORATE_INVALID. If it fails midway, call it again with the same directories. An old replica
+/// that reaches the new cluster afterwards stops voting and serving for good, and keeps its data.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_recover(
     directories: *const *const c_char,

@@ -22,6 +22,8 @@ pub struct BootstrapRecord {
     pub configuration: Configuration,
     /// The cluster from which this one was recovered after a permanent quorum loss (rule N7).
     pub recovered_from: Option<LostCluster>,
+    /// The clusters that were lost before that one, newest first. Only format 3 holds them.
+    pub lost_earlier: Vec<u64>,
     /// The backup that the cluster was restored from (rule N8), or `None` if it started empty.
     pub origin: Option<Origin>,
 }
@@ -70,6 +72,10 @@ pub struct Origin {
 /// The flags in the first byte of a record.
 const RECOVERED: u8 = 1;
 const RESTORED: u8 = 2;
+const RECOVERED_AGAIN: u8 = 4;
+
+/// The number of earlier clusters that a record remembers.
+const LOST_EARLIER_MAX: usize = 32;
 
 /// The newest format. Formats 1 and 2 have a zero in its place, and only differ in their length.
 const FORMAT: u8 = 3;
@@ -80,11 +86,12 @@ impl BootstrapRecord {
     /// cluster's first versions can read it. Little endian:
     ///
     /// ```text
-    /// 1 + flags u8 (1: recovered, 2: restored), format u8 (3, or 0 for formats 1 and 2)
-    /// count u16, cluster u64
+    /// 1 + flags u8 (1: recovered, 2: restored, 4: recovered again)
+    /// format u8 (3, or 0 for formats 1 and 2), count u16, cluster u64
     /// application version u32               (from format 2)
     /// protocol version u16                  (from format 3)
     /// lost cluster u64, certain u64, last u64, round u64, node u16    (only if recovered)
+    /// count u8, and as many clusters u64    (only if recovered again, from format 3)
     /// slot u64, digest u64, protocol u16    (only if restored)
     /// node u16, incarnation u64             for each voter
     /// ```
@@ -94,8 +101,11 @@ impl BootstrapRecord {
             self.configuration;
         let has_protocol = protocol >= PROTOCOL_NAMED_DATA;
         let mut out = Vec::with_capacity(20 + 10 * self.configuration.voters.len());
-        let flags =
-            self.recovered_from.map_or(0, |_| RECOVERED) | self.origin.map_or(0, |_| RESTORED);
+        let earlier_max = if has_protocol { LOST_EARLIER_MAX } else { 0 };
+        let earlier = &self.lost_earlier[..self.lost_earlier.len().min(earlier_max)];
+        let flags = self.recovered_from.map_or(0, |_| RECOVERED)
+            | self.origin.map_or(0, |_| RESTORED)
+            | earlier.first().map_or(0, |_| RECOVERED_AGAIN);
         out.put_u8(1 + flags);
         out.put_u8(if has_protocol { FORMAT } else { FORMAT_UNNUMBERED });
         out.put_u16_le(self.configuration.voters.len() as u16);
@@ -111,6 +121,10 @@ impl BootstrapRecord {
                 out.put_u64_le(word);
             }
             out.put_u16_le(lost.ballot_min.node.0);
+        }
+        if !earlier.is_empty() {
+            out.put_u8(earlier.len() as u8);
+            earlier.iter().for_each(|cluster| out.put_u64_le(*cluster));
         }
         if let Some(origin) = self.origin {
             out.put_u64_le(origin.slot.0);
@@ -130,7 +144,8 @@ impl BootstrapRecord {
         if bytes.len() < 16 {
             return None;
         }
-        let flags = bytes.get_u8().checked_sub(1).filter(|flags| *flags <= RECOVERED | RESTORED)?;
+        let flags = bytes.get_u8().checked_sub(1);
+        let flags = flags.filter(|flags| *flags <= RECOVERED | RESTORED | RECOVERED_AGAIN)?;
         let format = bytes.get_u8();
         let count = usize::from(bytes.get_u16_le());
         let cluster = bytes.get_u64_le();
@@ -159,6 +174,13 @@ impl BootstrapRecord {
                 },
             }),
         };
+        let earlier = match flags & RECOVERED_AGAIN {
+            0 => 0,
+            _ => Some(usize::from(bytes.try_get_u8().ok()?))
+                .filter(|count| format == FORMAT && (1..=LOST_EARLIER_MAX).contains(count))?,
+        };
+        let lost_earlier = (0..earlier).map(|_| bytes.try_get_u64_le().ok());
+        let lost_earlier = lost_earlier.collect::<Option<_>>()?;
         let origin = match flags & RESTORED {
             0 => None,
             _ => Some(Origin {
@@ -187,6 +209,7 @@ impl BootstrapRecord {
                 ..Configuration::of_voters(1, voters)
             },
             recovered_from,
+            lost_earlier,
             origin,
         })
     }
@@ -195,6 +218,11 @@ impl BootstrapRecord {
     #[must_use]
     pub fn lost_cluster(&self) -> Option<u64> {
         self.recovered_from.map(|lost| lost.cluster)
+    }
+
+    /// The IDs of all clusters that this one has replaced by recoveries, newest first.
+    pub fn lost_clusters(&self) -> impl DoubleEndedIterator<Item = u64> {
+        self.lost_cluster().into_iter().chain(self.lost_earlier.iter().copied())
     }
 
     /// The slot after which the cluster's log begins, and the configuration in force at that point.
@@ -224,17 +252,42 @@ mod tests {
         for (recovered_from, origin) in [(None, None), (lost, None), (None, backup), (lost, backup)]
         {
             for configuration in formats.clone() {
-                let record = BootstrapRecord { cluster: 77, configuration, recovered_from, origin };
+                let record = BootstrapRecord {
+                    cluster: 77,
+                    configuration,
+                    recovered_from,
+                    lost_earlier: Vec::new(),
+                    origin,
+                };
                 assert_eq!(BootstrapRecord::decode(&record.encode()), Some(record));
             }
         }
     }
 
     #[test]
+    fn newest_lost_clusters_are_kept() {
+        let mut record = BootstrapRecord {
+            cluster: 77,
+            configuration: Configuration { protocol: PROTOCOL_NEWEST, ..of(3) },
+            recovered_from: Some(LostCluster::default()),
+            lost_earlier: (1..50).collect(),
+            origin: None,
+        };
+        let decoded = BootstrapRecord::decode(&record.encode());
+        record.lost_earlier.truncate(LOST_EARLIER_MAX);
+        assert_eq!(decoded, Some(record));
+    }
+
+    #[test]
     fn truncated_or_newer_record_is_rejected() {
         let configuration = Configuration { protocol: PROTOCOL_NEWEST, ..of(3) };
-        let record =
-            BootstrapRecord { cluster: 77, configuration, recovered_from: None, origin: None };
+        let record = BootstrapRecord {
+            cluster: 77,
+            configuration,
+            recovered_from: None,
+            lost_earlier: Vec::new(),
+            origin: None,
+        };
         let mut bytes = record.encode().to_vec();
         for cut in 0..bytes.len() {
             assert_eq!(BootstrapRecord::decode(&bytes[..cut]), None);

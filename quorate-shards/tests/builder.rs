@@ -1,7 +1,7 @@
 //! Tests many state machines per process, over TCP and with file logs.
 
 use quorate::members::{Address, Change};
-use quorate::status::RoleName;
+use quorate::status::{Problem, RoleName};
 use quorate::{BytesMut, Consistency, Context, Handle, NodeId, Replica, StartError, StateMachine};
 use quorate_rig::loopback_addresses;
 use quorate_shards::Host;
@@ -173,4 +173,28 @@ fn joining_again(host: &Host, addresses: &[String]) -> Handle {
     let shard = (2..=4)
         .fold(host.shard(1), |shard, node| shard.member(node, &addresses[usize::from(node) - 1]));
     shard.open(Last::default()).inspect(quorate_rig::init).unwrap()
+}
+
+/// The hosts' connection belongs to no cluster, so the shards tell each other (rule N13).
+#[test]
+fn old_majority_of_a_recovered_shard_retires() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let addresses = loopback_addresses(3);
+    let hosts = start(&addresses, directory.path());
+    for handle in [0, 1].into_iter().flat_map(|shard| open(&hosts, shard)) {
+        handle.propose(b"old").wait().unwrap();
+    }
+    drop(hosts);
+    let survivor = directory.path().join("1/shard-1");
+    quorate::repair::Recovery::plan(&survivor, &[]).unwrap().carry_out(77).unwrap();
+
+    let hosts = start(&addresses, directory.path());
+    let shard: Vec<_> = hosts.iter().map(|host| host.open(1, Last::default()).unwrap()).collect();
+    for old in &shard[1..] {
+        let has_retired = || matches!(old.status().problem, Some(Problem::Retired { .. }));
+        until("the old replica retires", has_retired);
+        old.propose(b"late").wait().unwrap_err();
+    }
+    assert_eq!(shard[0].propose(b"new").wait().unwrap(), "old");
+    assert_eq!(open(&hosts, 0)[2].propose(b"new").wait().unwrap(), "old");
 }

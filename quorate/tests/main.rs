@@ -15,6 +15,7 @@ mod lifecycle;
 mod optional_methods;
 mod panic;
 mod passive;
+mod recovery;
 mod storage;
 mod tcp;
 mod transports;

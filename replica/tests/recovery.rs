@@ -53,8 +53,13 @@ fn write_entries(home: &Path, node: u16, count: u16, commit: u64, entries: &[Ent
     let incarnation = Incarnation(u64::from(node) * 11);
     let (mut log, _) = Log::open(&options, incarnation, Arc::new(|| {})).unwrap();
     let configuration = voters(count);
-    let record =
-        BootstrapRecord { cluster: LOST, configuration, recovered_from: None, origin: None };
+    let record = BootstrapRecord {
+        cluster: LOST,
+        configuration,
+        recovered_from: None,
+        lost_earlier: Vec::new(),
+        origin: None,
+    };
     log.set_bootstrap_record(record.encode()).unwrap();
     for entry in entries {
         log.append(&Record::Entry(entry.clone()), Slot(commit.min(entry.slot.0 - 1))).unwrap();
@@ -271,8 +276,13 @@ fn an_interrupted_recovery_is_repeated_with_the_same_survivors() {
     let (mut log, _) = Log::open(&options, Incarnation(0), Arc::new(|| {})).unwrap();
     let lost = LostCluster { cluster: LOST, certain: Slot(1), last: Slot(2), ..Default::default() };
     let recovered_from = Some(lost);
-    let record =
-        BootstrapRecord { cluster: 78, configuration: voters(1), recovered_from, origin: None };
+    let record = BootstrapRecord {
+        cluster: 78,
+        configuration: voters(1),
+        recovered_from,
+        lost_earlier: Vec::new(),
+        origin: None,
+    };
     log.replace_bootstrap_record(record.encode()).unwrap();
     log.close().unwrap();
 

@@ -6,7 +6,7 @@
 use crate::process::client::{Client, Reply};
 use crate::process::load::Load;
 use crate::process::{self, Cluster, PATIENCE, quorate, wait};
-use quorate::status::RoleName;
+use quorate::status::{Problem, RoleName};
 use std::fs;
 use std::io::Write;
 use std::net::TcpListener;
@@ -123,17 +123,16 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     assert_eq!(report.configuration.map(|it| process::voters(&it)), Some(Some(vec![3])));
     let mut client = Client::new(&cluster.address(3));
     assert!(client.words("SET after recovery").is_ok());
-    // Two replicas of the old cluster restart with their old data. The new cluster rejects them.
+    // Two replicas of the old cluster restart with their old data. They retire (rule N13).
     fs::create_dir_all(directory(&cluster, 4)).expect("a disk");
     copy(&old, &directory(&cluster, 4));
     cluster.restart(2);
     cluster.restart(4);
-    wait("the reason of the rejection at replica 4", PATIENCE, || {
-        let report = cluster.report(4)?;
-        let told = report.peers.iter().find(|peer| peer.node.0 == 3)?;
-        (told.link.last_error.contains("lost its majority") && report.leader.is_none())
-            .then_some(())
-    });
+    for node in [2, 4] {
+        wait("the old replica to retire", PATIENCE, || {
+            matches!(cluster.report(node)?.problem, Some(Problem::Retired { .. })).then_some(())
+        });
+    }
     wait("the remedy in the log of replica 4", PATIENCE, || {
         cluster.replica(4).logged().contains("then add it as a member").then_some(())
     });

@@ -120,8 +120,14 @@ fn contents_of_log_entries_have_the_recorded_format() {
     let ballot_min = Ballot { round: 4, node: NodeId(5) };
     let lost = Some(LostCluster { cluster: 1, certain: Slot(2), last: Slot(3), ballot_min });
     let record = |recovered_from, origin| {
-        BootstrapRecord { cluster: 6, configuration: configuration(), recovered_from, origin }
-            .encode()
+        BootstrapRecord {
+            cluster: 6,
+            configuration: configuration(),
+            recovered_from,
+            lost_earlier: Vec::new(),
+            origin,
+        }
+        .encode()
     };
     let mut changing = Configurations::new(configuration());
     changing.note(Slot(9), Some(Configuration { finalized: false, ..configuration() }));

@@ -31,8 +31,23 @@ impl Links {
         }
     }
 
+    /// Closes the channels to all peers, and never opens any again.
+    pub(crate) fn close(&mut self, core: &mut Paxos, now: Nanos) {
+        self.is_closed = true;
+        for peer in self.peers().collect::<Vec<_>>() {
+            self.transport.reset(peer, "its cluster was recovered as another one");
+            self.remove_peer(core, now, peer);
+            core.on_link_down(now, peer);
+        }
+        // A transport with a fixed set of peers reconnects, but nothing is sent or read any more.
+        self.channels.clear();
+    }
+
     /// Opens the channels to `peer`, or changes its address. Returns whether it has channels.
     pub(crate) fn open_peer(&mut self, peer: NodeId, address: &str) -> bool {
+        if self.is_closed {
+            return false;
+        }
         if self.channels_of(peer).is_none() {
             match Channels::open(self.transport.as_mut(), peer, &self.options) {
                 Ok(channels) => self.channels.push(channels),

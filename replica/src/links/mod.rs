@@ -54,6 +54,8 @@ pub(crate) struct Links {
     channels: Vec<Channels>,
     /// The version of the core's membership that the channels match.
     membership_version: Option<u64>,
+    /// Whether [`Links::close`] was called.
+    is_closed: bool,
     options: LinkOptions,
     /// [`Transport::hints`], which does not change.
     has_hints: bool,
@@ -109,6 +111,7 @@ impl Links {
             transport,
             channels,
             membership_version: None,
+            is_closed: false,
             options,
             is_poll_postponed: false,
             events: Vec::new(),

@@ -24,6 +24,7 @@ mod log;
 mod ownership;
 mod parts;
 mod requests;
+mod retirement;
 mod startup;
 mod status;
 mod turn;
@@ -469,6 +470,11 @@ impl Node {
                 }
             }
             Event::UnknownPeer { peer, address } => self.on_unknown_peer(peer, address),
+            Event::Recovered { successor, .. } => {
+                if let Some(mut running) = self.running() {
+                    running.retire(successor);
+                }
+            }
         }
     }
 

@@ -15,6 +15,7 @@ use crate::node::requests::batcher::Batcher;
 use crate::node::requests::clients::Clients;
 use crate::node::requests::inbox::Inbox;
 use crate::node::requests::throttle::Throttle;
+use crate::node::retirement::Retirement;
 use crate::node::status::report::Metrics;
 use crate::state::replicated_time::ReplicatedTime;
 use crate::status::Problem;
@@ -40,6 +41,7 @@ pub(crate) struct Parts {
     pub(crate) throttle: Throttle,
     pub(crate) clients: Clients,
     pub(crate) metrics: Metrics,
+    pub(crate) retirement: Retirement,
     /// Whether the bootstrap record lists this replica, or a check since startup has found it in
     /// the newest configuration.
     pub(crate) was_member: bool,

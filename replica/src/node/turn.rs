@@ -124,6 +124,7 @@ impl Running<'_> {
         self.record_replies();
         self.request_comparison();
         self.parts.links.reset_unidentified(now);
+        self.record_retirement();
         self.parts.links.free_idle_buffers(now);
     }
 

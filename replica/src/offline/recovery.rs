@@ -113,6 +113,8 @@ struct Survivor {
     cluster: u64,
     /// The plan of an earlier recovery of this directory, if that recovery was interrupted.
     interrupted: Option<LostCluster>,
+    /// The clusters that the lost one had replaced, whose replicas may also come back.
+    lost_earlier: Vec<u64>,
     origin: Option<Origin>,
     /// The application version that the cluster began with.
     first_configuration: Configuration,
@@ -179,6 +181,7 @@ impl Survivor {
             directory: directory.to_owned(),
             cluster: interrupted.map_or(record.cluster, |lost| lost.cluster),
             interrupted,
+            lost_earlier: record.lost_clusters().skip(usize::from(interrupted.is_some())).collect(),
             origin: record.origin,
             first_configuration: record.configuration.clone(),
             certain,
@@ -508,7 +511,8 @@ impl Recovery {
             ballot_min: self.ballot_min,
         };
         let Self { first, configuration, values, promised, newest_id, latest, .. } = self;
-        let Survivor { log: reader, certain, origin, first_configuration, .. } = first;
+        let Survivor { log: reader, certain, origin, first_configuration, lost_earlier, .. } =
+            first;
         let directory = reader.directory();
         let identity = reader.recovered().identity.clone();
         let last_slot = reader.recovered().last_slot;
@@ -538,6 +542,7 @@ impl Recovery {
             cluster,
             configuration: Configuration { voters: voters.clone(), ..first_configuration },
             recovered_from: Some(lost),
+            lost_earlier,
             origin,
         };
         writer.set_bootstrap_record(record.encode())?;

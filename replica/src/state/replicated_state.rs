@@ -558,8 +558,13 @@ mod tests {
 
         let voter = Member { node: NodeId(1), incarnation: Incarnation(1) };
         let configuration = Configuration::of_voters(1, vec![voter]);
-        let record =
-            BootstrapRecord { cluster: 1, configuration, recovered_from: None, origin: None };
+        let record = BootstrapRecord {
+            cluster: 1,
+            configuration,
+            recovered_from: None,
+            lost_earlier: Vec::new(),
+            origin: None,
+        };
         let mut restored = ReplicatedState::new(Box::new(Counter::default()), Versions::default());
         restored.resume(state.preamble(Slot(2), &record, Contents::View));
 

@@ -196,6 +196,18 @@ pub enum Problem {
     #[error("this replica was removed from the cluster; you can shut it down")]
     Removed,
     #[error(
+        "cluster {cluster:016x} lost its majority and was recovered as cluster {successor:016x}, \
+         so this replica has stopped voting and serving for good. Its data is intact, and may \
+         contain writes that the new cluster lacks. Stop it, move its data directory aside, start \
+         it with an empty one, then add it as a member"
+    )]
+    Retired {
+        #[serde(with = "super::json::hex")]
+        cluster: u64,
+        #[serde(with = "super::json::hex")]
+        successor: u64,
+    },
+    #[error(
         "this replica lost its voting state (new disk, rolled-back data directory, or a restart \
          with `memory` storage). It cannot vote until you re-add it under the same ID ({node})"
     )]

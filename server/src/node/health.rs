@@ -269,6 +269,7 @@ fn needs_operator(problem: &Problem) -> bool {
     matches!(
         problem,
         Removed
+            | Retired { .. }
             | NotMember
             | LogFailed { .. }
             | StateMachineFailed { .. }

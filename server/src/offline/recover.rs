@@ -219,11 +219,10 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
     }
     let _ = writeln!(
         text,
-        "AFTERWARDS the new cluster has a different ID and rejects the old cluster's replicas. \
-         Never\n\
-         \x20          restart a majority of the old cluster, or you will have two clusters \
-         (split\n\
-         \x20          brain). Commands that got no reply may or may not have been executed"
+        "AFTERWARDS the new cluster has a different ID and an old replica that reaches it stops\n\
+         \x20          serving for good. A majority of old replicas that cannot reach it would \
+         still\n\
+         \x20          serve. Commands that got no reply may or may not have been executed"
     );
     text
 }

@@ -126,6 +126,7 @@ pub(crate) fn bootstrap_record_seeds() -> Vec<Vec<u8>> {
         cluster: 5,
         configuration: Configuration::of_voters(1, (1..=count).map(member).collect()),
         recovered_from: (count == 9).then(Default::default),
+        lost_earlier: Vec::new(),
         origin: (count == 3).then_some(Origin {
             slot: Slot(9),
             digest: 5,

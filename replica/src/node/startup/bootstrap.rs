@@ -172,7 +172,13 @@ impl Bootstrap {
         if let Some(protocol @ PROTOCOL_NAMED_DATA..) = protocol {
             configuration.protocol = protocol;
         }
-        Some(BootstrapRecord { cluster: cluster | 1, configuration, recovered_from: None, origin })
+        Some(BootstrapRecord {
+            cluster: cluster | 1,
+            configuration,
+            recovered_from: None,
+            lost_earlier: Vec::new(),
+            origin,
+        })
     }
 
     /// Returns the record to write when an init request asks for `cluster`. The ID proves that the

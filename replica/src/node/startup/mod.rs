@@ -24,6 +24,7 @@ use crate::node::requests::clients::Clients;
 use crate::node::requests::inbox::Inbox;
 use crate::node::requests::sessions::Sessions;
 use crate::node::requests::throttle::Throttle;
+use crate::node::retirement::Retirement;
 use crate::node::startup::bootstrap::{Bootstrap, Candidate};
 use crate::node::startup::error::NodeError;
 use crate::node::status::report::{self, Metrics};
@@ -109,6 +110,7 @@ impl Parts {
             throttle: Throttle::default(),
             clients: Clients::new(sessions),
             metrics,
+            retirement: Retirement::default(),
             was_member: false,
             checked_at: Nanos(0),
             requests_checked_at: Nanos(0),
@@ -234,6 +236,7 @@ impl Parts {
         running.record_log_start();
         running.restore_divergence();
         running.resume();
+        running.restore_retirement();
         Ok(Phase::Running { core: Box::new(core), record })
     }
 
@@ -448,7 +451,7 @@ impl Node {
     /// that this replica was in before it lost its disk, which may since have gained members that
     /// the options do not list.
     pub(crate) fn on_unknown_peer(&mut self, peer: NodeId, address: Option<String>) {
-        let Parts { links, env, .. } = &mut self.parts;
+        let Parts { links, env, retirement, .. } = &mut self.parts;
         if links.peers().any(|known| known == peer)
             || links.peers().count() >= Configuration::MEMBERS_MAX
         {
@@ -464,7 +467,7 @@ impl Node {
                 }
             }
             (Phase::Running { core, .. }, Some(address)) => {
-                if core.on_unknown_peer(env.now(), peer) {
+                if core.on_unknown_peer(env.now(), peer) || retirement.is_messenger() {
                     links.open_peer(peer, &address);
                 }
             }
@@ -556,9 +559,15 @@ impl Node {
         };
         self.join_cluster(document, theirs.clone());
 
-        let Phase::Running { record: ours, .. } = &self.phase else { return };
-        let parts = &mut self.parts;
+        let Some(mut running) = self.running() else { return };
+        if theirs.lost_clusters().any(|lost| lost == running.record.cluster) {
+            return running.retire(theirs.cluster);
+        }
+        let Running { parts, record: ours, .. } = running;
         if ours.cluster != theirs.cluster {
+            // The rejection may overtake our identification, which an old replica needs (rule N13).
+            let application = parts.ownership.for_handshakes();
+            parts.links.post_bootstrap_record(from, ours.encode(), application);
             return parts.reject_peer(from, rejection(ours, &theirs));
         }
         parts.links.on_identified(from, data_channel);
@@ -575,15 +584,14 @@ impl Node {
 /// Explains why a peer from another cluster is rejected, and what to do about it. Both ends log
 /// this text, so it must not say "this replica".
 fn rejection(ours: &BootstrapRecord, theirs: &BootstrapRecord) -> String {
-    for (old, new) in [(theirs.cluster, ours), (ours.cluster, theirs)] {
-        if new.lost_cluster() == Some(old) {
-            return format!(
-                "cluster {old:016x} lost its majority and was recovered as cluster {:016x}. Stop \
-                 the replica that is still in cluster {old:016x}, move its data directory aside, \
-                 restart it, and then add it as a member",
-                new.cluster
-            );
-        }
+    if ours.lost_clusters().any(|lost| lost == theirs.cluster) {
+        return format!(
+            "cluster {old:016x} lost its majority and was recovered as cluster {:016x}. Stop the \
+             replica that is still in cluster {old:016x}, move its data directory aside, restart \
+             it, and then add it as a member",
+            ours.cluster,
+            old = theirs.cluster
+        );
     }
     format!(
         "the two replicas belong to different clusters ({:016x} and {:016x}); check the peer \

@@ -53,6 +53,9 @@ impl Parts {
     }
 
     fn log_problem(&self) -> Option<Problem> {
+        if let Some(problem) = self.retirement.problem() {
+            return Some(problem.clone());
+        }
         if self.application.is_outdated() {
             return Some(Problem::Outdated);
         }
