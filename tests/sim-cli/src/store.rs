@@ -10,7 +10,7 @@ use quorate_replica::{AnyStateMachine, Context, Describer};
 use quorate_simulator::{Application, Random, Requests};
 use quorate_store::{
     Aborted, Command, DiskLimit, Interpreter, Items, Limits, OPERATIONS, OwnedArgs, PackedItems,
-    Script, Setting, Workspace,
+    Script, Setting, Token, Workspace,
 };
 use std::time::Duration;
 
@@ -68,10 +68,7 @@ impl Application for KeyValueStore {
         command: &[u8],
         reply: &mut BytesMut,
     ) {
-        let mut versions = BytesMut::new();
-        let mut query = BytesMut::new();
-        with_versions(|command| command.encode(&mut query));
-        machine.query_metered(context, &query, &mut versions);
+        let versions = versions(machine, context);
 
         // A replica shares only large commands. These are all small, so use each path for half.
         let start = reply.len();
@@ -91,6 +88,20 @@ impl Application for KeyValueStore {
             );
         }
     }
+}
+
+/// The keys' versions as a script sees them. Outside a transaction, the query would return markers
+/// for missing keys.
+fn versions(machine: &dyn AnyStateMachine, context: &Context) -> BytesMut {
+    let (watches, mut commands) = (PackedItems::default(), PackedItems::default());
+    commands.push(|out| with_versions(|command| command.encode(out)));
+    let [mut query, mut reply, mut header] = Default::default();
+    Command::Transaction { writes: false, watches: watches.items(), commands: commands.items() }
+        .encode(&mut query);
+    machine.query_metered(context, &query, &mut reply);
+
+    Token::Array(1).encode(&mut header);
+    reply.split_off(header.len())
 }
 
 impl Requests for KeyValueStore {
