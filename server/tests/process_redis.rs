@@ -59,3 +59,12 @@ fn export_of_an_ambiguous_stream_needs_a_reader() {
     ran(&[&export[..], &["--rdb-for", "valkey9"]].concat(), 0);
     assert!(fs::read(&file).unwrap().windows(3).any(|bytes| bytes == b"x\x7f\xff"));
 }
+
+/// Both reads and logged commands follow the newest application version from the start.
+#[test]
+fn new_cluster_gives_valkeys_answers() {
+    let cluster = Cluster::start("valkey-answers", "memory");
+    let mut client = Client::new(&cluster.address(cluster.follower(&[])));
+    assert_eq!(client.insist("ZINCRBY scores 1.1 ann"), Reply::text("1.1"));
+    assert_eq!(client.insist("ZSCORE scores ann"), Reply::text("1.1"));
+}

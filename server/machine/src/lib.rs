@@ -172,7 +172,13 @@ impl Adapter {
         if self.observer.as_ref().is_some_and(|observer| observer.query(query, reply)) {
             return Duration::ZERO;
         }
-        self.store.query(context.time_ms, query, reply)
+        self.store.query_in_version((context.version, context.time_ms), query, reply)
+    }
+
+    /// Like `change`, under the application version of `context`.
+    fn change_in<T>(&mut self, context: &Context, with: impl FnOnce(&mut Store) -> T) -> T {
+        self.store.set_version(context.version);
+        self.change(with)
     }
 
     fn change<T>(&mut self, with: impl FnOnce(&mut Store) -> T) -> T {
@@ -197,7 +203,7 @@ pub fn checkpoint_view(store: &Store) -> CheckpointView {
 
 impl StateMachine for Adapter {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        self.change(|store| store.apply(context.time_ms, command, reply));
+        self.change_in(context, |store| store.apply(context.time_ms, command, reply));
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
@@ -233,7 +239,7 @@ impl StateMachine for Adapter {
     }
 
     fn advance(&mut self, context: &Context) -> io::Result<()> {
-        self.change(|store| store.advance(context.time_ms));
+        self.change_in(context, |store| store.advance(context.time_ms));
         Ok(())
     }
 
@@ -270,7 +276,7 @@ impl AnyStateMachine for KvMachine {
         command: &[u8],
         reply: &mut BytesMut,
     ) -> Duration {
-        self.0.change(|store| store.apply(context.time_ms, command, reply))
+        self.0.change_in(context, |store| store.apply(context.time_ms, command, reply))
     }
 
     fn apply_shared(
@@ -279,7 +285,7 @@ impl AnyStateMachine for KvMachine {
         command: Bytes,
         reply: &mut BytesMut,
     ) -> Duration {
-        self.0.change(|store| store.apply_shared(context.time_ms, &command, reply))
+        self.0.change_in(context, |store| store.apply_shared(context.time_ms, &command, reply))
     }
 
     fn query_metered(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> Duration {
@@ -301,6 +307,7 @@ impl AnyStateMachine for KvMachine {
         room: usize,
     ) -> Vec<Option<Bytes>> {
         let Adapter { store, interpreter, .. } = &mut self.0;
+        store.set_version(context.version);
         interpreter.begin_batch(context.version);
         // Resolving leaves the store unchanged, so there are no events to publish.
         store.resolve(context.time_ms, commands, room, &mut **interpreter)

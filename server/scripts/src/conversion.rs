@@ -118,11 +118,18 @@ pub(crate) fn to_lua(lua: &Lua, reply: &mut &[u8], is_resp3: bool) -> Result<Val
 
 /// Converts a Lua value into a reply and appends it. Numbers are truncated to integers, and an
 /// array ends at its first nil.
-pub(crate) fn to_reply(value: &Value, limits: &Limits, reply: &mut BytesMut) -> Result<()> {
-    Encoder { limits, reply }.value(value, DEPTH_MAX)
+pub(crate) fn to_reply(
+    value: &Value,
+    is_resp3: bool,
+    limits: &Limits,
+    reply: &mut BytesMut,
+) -> Result<()> {
+    Encoder { is_resp3, limits, reply }.value(value, DEPTH_MAX)
 }
 
 struct Encoder<'a> {
+    /// Whether the script has called `redis.setresp(3)`.
+    is_resp3: bool,
     limits: &'a Limits,
     reply: &'a mut BytesMut,
 }
@@ -136,6 +143,7 @@ impl Encoder<'_> {
     fn value(&mut self, value: &Value, depth: usize) -> Result<()> {
         match (value, number(value)) {
             (_, Some(number)) => self.put(Token::Int(truncate(number))),
+            (Value::Boolean(flag), _) if self.is_resp3 => self.put(Token::Boolean(*flag)),
             (Value::Boolean(true), _) => self.put(Token::Int(1)),
             (Value::String(text), _) => self.put(Token::Bulk(&text.as_bytes())),
             // Tables can contain each other.
@@ -154,6 +162,18 @@ impl Encoder<'_> {
         }
         if let Some(number) = number(&table.raw_get("double")?) {
             return self.put(Token::Double(format_shortest(number).as_bytes()));
+        }
+        if let Value::String(digits) = table.raw_get("big_number")? {
+            let mut digits = digits.as_bytes().to_vec();
+            digits.iter_mut().filter(|it| b"\r\n".contains(it)).for_each(|it| *it = b' ');
+            return self.put(Token::BigNumber(&digits));
+        }
+        if let Value::Table(fields) = table.raw_get("verbatim_string")?
+            && let Value::String(format) = fields.raw_get("format")?
+            && let Value::String(text) = fields.raw_get("string")?
+        {
+            let format = [&format.as_bytes()[..], b"   "].concat();
+            return self.put(Token::Verbatim(&[&format[..3], b":", &text.as_bytes()].concat()));
         }
         for (name, has_values) in [("map", true), ("set", false)] {
             if let Value::Table(entries) = table.raw_get(name)? {

@@ -9,7 +9,7 @@
 //! time limit is not checked here, because the replica enforces it (see `worker.rs`).
 
 use crate::mailbox::BUFFER_BYTES;
-use crate::{conversion, json, message_pack, statements, varargs};
+use crate::{conversion, json, message_pack, statements, syntax, varargs};
 use bytes::BytesMut;
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{
@@ -125,8 +125,8 @@ fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), Aborted> {
         body = &source[end..];
     }
 
-    let declared = varargs::declare_arg(body);
-    let body = declared.as_deref().unwrap_or(body);
+    let rewritten = syntax::to_luau(body).and_then(|it| varargs::declare_arg(&it));
+    let body = rewritten.as_deref().unwrap_or(body);
     let bytecode = Compiler::new().compile(body).map_err(|error| {
         let message = match error {
             Error::SyntaxError { message, .. } => message,
@@ -224,9 +224,9 @@ impl Machine {
         environment.set_readonly(true);
 
         lua.set_memory_limit(limit)?;
-        let result: Value = self.run.call(&self.scripts[sha])?;
+        let (result, resp): (Value, u8) = self.run.call(&self.scripts[sha])?;
         lua.set_memory_limit(0)?;
-        conversion::to_reply(&result, limits, reply)
+        conversion::to_reply(&result, resp == 3, limits, reply)
     }
 }
 

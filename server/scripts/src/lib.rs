@@ -16,6 +16,7 @@ mod mailbox;
 mod message_pack;
 mod meter;
 mod statements;
+mod syntax;
 mod tokens;
 mod varargs;
 mod worker;

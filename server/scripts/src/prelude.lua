@@ -1,5 +1,6 @@
 -- Runs once per Lua state. Returns the globals that scripts see, and a function that calls a
--- script. All shared tables are frozen, so that one script cannot affect a later one.
+-- script and returns its result and RESP version. All shared tables are frozen, so that one script
+-- cannot affect a later one.
 
 local natives = ...
 local find = string.find
@@ -65,26 +66,120 @@ end
 
 -- The Lua 5.1 standard libraries
 
-local strings =
-    pick(string, 'byte char find format gmatch gsub len lower match rep reverse sub upper')
+local strings = pick(string, 'char len lower reverse upper')
+
+-- Lua's conversion of an argument to C's `int`.
+local function to_int(number) return (math.modf(number) + 2 ^ 31) % 2 ^ 32 - 2 ^ 31 end
+
+function strings.rep(text, count) return string.rep(text, to_int(count)) end
+
+-- Lua 5.1 has no class `%g`, so that just stands for the letter.
+local LETTERS = { g = 'g', G = 'G' }
+
+local function classic(pattern)
+    local is_affected = type(pattern) == 'string' and find(pattern, '%%[gG]')
+    return is_affected and string.gsub(pattern, '%%(.)', LETTERS) or pattern
+end
+
+function strings.gmatch(text, pattern) return string.gmatch(text, classic(pattern)) end
 strings.gfind = strings.gmatch
+
+function strings.gsub(text, pattern, ...) return string.gsub(text, classic(pattern), ...) end
+
+-- Luau converts a position to 32 bits, and Lua to 64. No string is longer than 2^30 bytes.
+local function position(value)
+    local number = tonumber(value)
+    if number and number > 2 ^ 30 then return number < 2 ^ 63 and 2 ^ 30 or -2 ^ 30 end
+    return value
+end
+
+function strings.sub(text, first, last) return string.sub(text, position(first), position(last)) end
+
+function strings.byte(text, first, last)
+    return string.byte(text, position(first), position(last))
+end
+
+-- A search that starts beyond the end can still find the empty string.
+local function start(text, first)
+    local number = tonumber(position(first))
+    return number and math.min(number, string.len(text) + 1) or first
+end
+
+function strings.find(text, pattern, first, is_plain)
+    return find(text, is_plain and pattern or classic(pattern), first and start(text, first), is_plain)
+end
+
+function strings.match(text, pattern, first)
+    return string.match(text, classic(pattern), first and start(text, first))
+end
+
+-- Lua formats with C's `sprintf`, whose output ends at a zero byte. Only a string of 100 bytes or
+-- more without a precision is copied whole.
+local function format_with_zeros(format, ...)
+    local values, taken = { ... }, 0
+    return (string.gsub(format, '%%[^%a%%]*.', function(option)
+        if option == '%%' then return '%' end
+        taken = taken + 1
+        local value, letter = values[taken], string.sub(option, -1)
+        if letter == 's' and (string.len(value) < 100 or find(option, '.', 1, true)) then
+            value = string.match(value, '^%Z*')
+        end
+        local text = string.format(option, value)
+        return letter == 'c' and string.match(text, '^%Z*') or text
+    end))
+end
+
+function strings.format(...)
+    local text = string.format(...)
+    return find(text, '\0', 1, true) and format_with_zeros(...) or text
+end
+
 getmetatable('').__index = strings
 table.freeze(getmetatable(''))
 
-local tables = pick(table, 'concat foreach foreachi getn insert maxn remove sort')
+local tables = pick(table, 'concat foreach foreachi getn maxn remove sort')
+
+-- Lua would move the elements up from such a position, and Luau would leave them.
+function tables.insert(list, ...)
+    if select('#', ...) == 2 and (tonumber((...)) or 1) < 1 then
+        error("bad argument #2 to 'insert' (position out of bounds)", 2)
+    end
+    table.insert(list, ...)
+end
 
 math.randomseed(natives.seed)
 local numbers = pick(math, [[abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge
-    ldexp log log10 max min modf pi pow rad random sin sinh sqrt tan tanh]])
+    ldexp log10 max min modf pi pow rad sin sinh sqrt tan tanh]])
 numbers.mod = math.fmod
 
--- The seed for the next script, if this one has chosen its own.
-local next_seed
+-- Lua 5.1 ignores a base.
+function numbers.log(number) return math.log(number) end
+
+-- If the current script has chosen a seed, it gets Valkey's sequence, which is that of `lrand48`.
+-- These are the upper and lower 24 bits of the state.
+local seed_high, seed_low
 
 function numbers.randomseed(seed)
-    next_seed = next_seed or math.random(2 ^ 31 - 1)
-    -- Luau uses only 32 bits, so all millisecond timestamps would give the same seed.
-    math.randomseed(seed % 2 ^ 31)
+    seed = to_int(seed) % 2 ^ 32
+    seed_high, seed_low = seed // 2 ^ 8, seed % 2 ^ 8 * 2 ^ 16 + 0x330E
+end
+
+local function next_fraction()
+    if not seed_low then return math.random() end
+    local low = seed_low * 0xECE66D + 0xB
+    seed_high = (seed_high * 0xECE66D + seed_low * 0x5DE + low // 2 ^ 24) % 2 ^ 24
+    seed_low = low % 2 ^ 24
+    return (seed_high * 2 ^ 7 + seed_low // 2 ^ 17) % (2 ^ 31 - 1) / (2 ^ 31 - 1)
+end
+
+function numbers.random(...)
+    local fraction, count, low, high = next_fraction(), select('#', ...), ...
+    if count == 0 then return fraction end
+    if count > 2 then error('wrong number of arguments', 2) end
+    if count == 1 then low, high = 1, low end
+    low, high = to_int(low), to_int(high)
+    if low > high then error("bad argument to 'random' (interval is empty)", 2) end
+    return math.floor(fraction * (high - low + 1)) + low
 end
 
 -- LuaBitOp: fractions are rounded, results are signed, and only five bits of a shift count.
@@ -210,7 +305,9 @@ function redis.setresp(version)
     resp = version
 end
 
-function redis.sha1hex(text)
+function redis.sha1hex(...)
+    if select('#', ...) ~= 1 then error('wrong number of arguments', 2) end
+    local text = ...
     return natives.sha1hex((type(text) == 'string' or type(text) == 'number') and text or '')
 end
 
@@ -252,12 +349,10 @@ globals._G, globals._VERSION = globals, 'Lua 5.1'
 
 -- Some libraries probe for this Lua 5.1 limit. Luau's own limit would take too long to reach.
 function globals.unpack(list, first, last)
-    first, last = first or 1, last or #list
+    first, last = first or 1, last or rawlen(list)
     if last - first >= 7999 then error('too many results to unpack', 2) end
     return unpack(list, first, last)
 end
-
-function globals.__statement(callee) return rawequal(callee, call) and defer or callee end
 
 function globals.pcall(...)
     stop_deferring()
@@ -273,22 +368,29 @@ function globals.xpcall(action, handler)
     return finish(caught(pcall(action)))
 end
 
-setmetatable(globals, table.freeze({
+-- The names that rewritten scripts use (see `statements.rs` and `syntax.rs`). They don't show up in
+-- `pairs(_G)`.
+local hidden = {
+    __statement = function(callee) return rawequal(callee, call) and defer or callee end,
+    __length = table.freeze(setmetatable({}, table.freeze({
+        __pow = function(_, value) return rawlen(value) end,
+    }))),
+}
+
+setmetatable(hidden, table.freeze({
     __index = function(_, name)
         error("Script attempted to access nonexistent global variable '" .. name .. "'", 2)
     end,
 }))
+setmetatable(globals, table.freeze({ __index = table.freeze(hidden) }))
 
 return globals, function(script)
     resp = 2
     may_defer = true
-    if next_seed then
-        math.randomseed(next_seed)
-        next_seed = nil
-    end
+    seed_low = nil
     local is_ok, result = caught(pcall(script))
     if is_ok or type(result) == 'table' and type(rawget(result, 'err')) == 'string' then
-        return result
+        return result, resp
     end
-    return { err = 'ERR ' .. (type(result) == 'table' and 'unknown error' or tostring(result)) }
+    return { err = 'ERR ' .. (type(result) == 'table' and 'unknown error' or tostring(result)) }, resp
 end

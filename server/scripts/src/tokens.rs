@@ -1,9 +1,9 @@
 //! A minimal Lua tokenizer, just good enough to insert text into a script (see the Lua 5.1
 //! Reference Manual, section 2.1).
 //!
-//! `statements.rs` and `varargs.rs` rewrite the source before it is compiled, and must not mistake
-//! the contents of a string or comment for code. Nothing is validated here, because the compiler
-//! does that.
+//! `statements.rs`, `syntax.rs` and `varargs.rs` rewrite the source before it is compiled, and must
+//! not mistake the contents of a string or comment for code. Nothing is validated here, because the
+//! compiler does that.
 
 /// A word, a string, `...`, or a single other byte.
 #[derive(Clone, Copy, Debug)]

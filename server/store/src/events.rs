@@ -22,6 +22,8 @@ pub enum Event {
     /// A key received elements that a blocked client may be waiting for. At most `count` blocked
     /// pops can succeed as a result.
     Ready { database: u8, key: Bytes, count: usize },
+    /// A database was flushed, including any streams whose consumer groups have blocked clients.
+    Flushed,
 }
 
 impl Event {
@@ -31,6 +33,7 @@ impl Event {
             + match self {
                 Self::Message { channel, message, .. } => channel.len() + message.len(),
                 Self::Key { key, .. } | Self::Ready { key, .. } => key.len(),
+                Self::Flushed => 0,
             }
     }
 }
@@ -42,7 +45,7 @@ pub struct Recorded {
     pub messages: bool,
     /// [`Event::Key`].
     pub keys: bool,
-    /// [`Event::Ready`].
+    /// [`Event::Ready`] and [`Event::Flushed`].
     pub ready: bool,
 }
 

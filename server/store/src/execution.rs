@@ -10,9 +10,10 @@
 //! applying a log entry that is too expensive, and they must all stop at the same command.
 
 use crate::atomic::scripts::is_script;
-use crate::commands::{Failure, Outcome, Run, Timeout};
+use crate::commands::{Circumstances, Failure, Outcome, Run, Timeout};
 use crate::data::collection::Kind;
 use crate::data::database::Database;
+use crate::dialect::Dialect;
 use crate::formats::command::{Command, Malformed, Setting, first_argument, split_database};
 use crate::formats::items::Items;
 use crate::formats::reply::Token;
@@ -99,11 +100,33 @@ impl Store {
     /// `now_ms` only affects the remaining time that `TTL` reports. Whether a key has expired
     /// depends on the replicated time.
     pub fn query(&self, now_ms: u64, query: &[u8], reply: &mut BytesMut) -> Duration {
+        self.answer((self.dialect, now_ms), query, reply)
+    }
+
+    /// Like [`Store::query`], but in an application version that may have been activated since the
+    /// last command.
+    pub fn query_in_version(
+        &self,
+        (version, now_ms): (u32, u64),
+        query: &[u8],
+        reply: &mut BytesMut,
+    ) -> Duration {
+        self.answer((Dialect::of(version), now_ms), query, reply)
+    }
+
+    #[inline]
+    fn answer(
+        &self,
+        (dialect, now_ms): (Dialect, u64),
+        query: &[u8],
+        reply: &mut BytesMut,
+    ) -> Duration {
         let settled = self.settle(query);
         let (database, query) = split_database(settled.as_deref().unwrap_or(query));
         let start = reply.len();
         let mut budget = self.budget();
-        let place = (database, now_ms.max(self.time_ms));
+        let now_ms = now_ms.max(self.time_ms);
+        let place = (database, Circumstances { now_ms, dialect, is_in_script: false });
         let command = Command::decode(query).map_err(Failure::from);
         let read = command.and_then(|command| match command {
             Command::Versions { keys } => {
@@ -121,6 +144,15 @@ impl Store {
     #[inline]
     pub(crate) fn budget(&self) -> Budget {
         Budget::new(self.working_bytes(), self.limits, self.settings.time_limit_ms)
+    }
+
+    #[inline]
+    fn circumstances(&self) -> Circumstances {
+        Circumstances {
+            now_ms: self.time_ms,
+            dialect: self.dialect,
+            is_in_script: self.is_in_script,
+        }
     }
 
     /// Executes a command at the store's current time. `length` is its encoded size in bytes.
@@ -163,7 +195,8 @@ impl Store {
     ) -> Outcome {
         match *command {
             Command::Call { operation, seed, args } if let Run::Write(run) = operation.run => {
-                operation.call((seed, self.time_ms), args, budget, reply, |call| run(self, call))
+                operation
+                    .call((seed, self.circumstances()), args, budget, reply, |call| run(self, call))
             }
             _ => self.write_other(command, reply),
         }
@@ -203,14 +236,14 @@ impl Store {
         if let Command::Select { database } = *command {
             self.select(database);
         }
-        self.read((self.selected, self.time_ms), command, budget, reply)
+        self.read((self.selected, self.circumstances()), command, budget, reply)
     }
 
-    /// Answers a read in a database. `now_ms` is at or after the store's time.
+    /// Answers a read in a database. Its time is at or after the store's time.
     #[inline]
     pub(crate) fn read(
         &self,
-        (database, now_ms): (u8, u64),
+        (database, circumstances): (u8, Circumstances),
         command: &Command<'_>,
         budget: &mut Budget,
         reply: &mut BytesMut,
@@ -227,22 +260,24 @@ impl Store {
         };
         match *command {
             Command::Call { operation, seed, args } => {
-                operation.call((seed, now_ms), args, budget, reply, |call| match operation.run {
-                    Run::Read(run) => run(keys, call),
-                    Run::ReadStore(run) => run(self, call),
-                    // A blocking pop that would change nothing can run as a read.
-                    Run::Write(_) if !operation.finds_nothing(keys, call.args) => {
-                        Err(NOT_A_READ.into())
+                operation.call((seed, circumstances), args, budget, reply, |call| {
+                    match operation.run {
+                        Run::Read(run) => run(keys, call),
+                        Run::ReadStore(run) => run(self, call),
+                        // A blocking pop that would change nothing can run as a read.
+                        Run::Write(_) if !operation.finds_nothing(keys, call) => {
+                            Err(NOT_A_READ.into())
+                        }
+                        Run::Write(_) if operation.timeout == Some(Timeout::Block) => {
+                            call.finish(Token::NilArray)
+                        }
+                        // An empty store checks the other arguments, and gives the right kind of nil.
+                        Run::Write(run) => run(&mut Store::new(self.limits), call),
                     }
-                    Run::Write(_) if operation.timeout == Some(Timeout::Block) => {
-                        call.finish(Token::NilArray)
-                    }
-                    // An empty store checks the other arguments, and gives the right kind of nil.
-                    Run::Write(run) => run(&mut Store::new(self.limits), call),
                 })
             }
             Command::Transaction { writes: false, watches, commands } => {
-                self.read_transaction((database, now_ms), watches, commands, budget, reply)
+                self.read_transaction((database, circumstances), watches, commands, budget, reply)
             }
             // `WATCH` is always a query, and only a query returns markers.
             Command::Versions { keys } => self.versions(database, keys, 0, budget, reply),

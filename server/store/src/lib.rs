@@ -20,8 +20,10 @@
 mod atomic;
 mod commands;
 mod data;
+mod dialect;
 mod events;
 mod execution;
+mod extended;
 mod formats;
 pub mod glob;
 mod limits;

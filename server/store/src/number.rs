@@ -7,7 +7,7 @@
 use std::fmt::Write as _;
 
 /// Fractional digits of `INCRBYFLOAT`, as in Redis' `%.17Lf`.
-const FRACTION_DIGITS: usize = 17;
+pub(crate) const FRACTION_DIGITS: usize = 17;
 /// 1 in fixed point: 10^17.
 const ONE: i128 = 100_000_000_000_000_000;
 /// Bound of fixed-point numbers: 10^20. The sum of two cannot overflow.
@@ -81,11 +81,20 @@ pub enum FloatError {
     NotFinite,
 }
 
-/// Adds two decimal numbers in text form, for `INCRBYFLOAT`. The result has no trailing zeros.
+/// Checks an operand of `INCRBYFLOAT`, and returns it as text and as the nearest `f64`.
 ///
-/// Redis computes with the 80-bit floats of x86. Replicas on any architecture must agree, so
-/// numbers below 10^20 are added exactly, in fixed point with 17 decimals, and larger ones as
-/// `f64`. Hexadecimal floats, which Redis accepts, are rejected.
+/// Accepts a sign, digits with an optional point and exponent, `inf` and `infinity`. Hexadecimal
+/// floats, which Redis accepts, are rejected.
+pub(crate) fn parse_float(text: &[u8]) -> Result<(&str, f64), FloatError> {
+    let text = std::str::from_utf8(text).ok().filter(|text| text.len() < MAX_FLOAT_TEXT_BYTES);
+    let parsed = text.and_then(|text| Some((text, text.parse::<f64>().ok()?)));
+    parsed.filter(|(_, float)| !float.is_nan()).ok_or(FloatError::NotANumber)
+}
+
+/// Adds two numbers for `INCRBYFLOAT` in application version 1. The result has no trailing zeros.
+///
+/// Numbers below 10^20 are added exactly, in fixed point with 17 decimals, and larger ones as
+/// `f64`.
 pub fn add_decimals(a: &[u8], b: &[u8]) -> Result<String, FloatError> {
     let a = Decimal::parse(a)?;
     let b = Decimal::parse(b)?;
@@ -110,15 +119,9 @@ struct Decimal {
 
 impl Decimal {
     fn parse(text: &[u8]) -> Result<Decimal, FloatError> {
-        if text.len() >= MAX_FLOAT_TEXT_BYTES {
-            return Err(FloatError::NotANumber);
-        }
-        let text = std::str::from_utf8(text).map_err(|_| FloatError::NotANumber)?;
-
-        // Accepts a sign, digits with an optional point and exponent, `inf`, `infinity` and `nan`.
-        let float: f64 = text.parse().map_err(|_| FloatError::NotANumber)?;
+        let (text, float) = parse_float(text)?;
         let infinite_by_name = text.bytes().any(|b| matches!(b, b'i' | b'I'));
-        if float.is_nan() || (float.is_infinite() && !infinite_by_name) {
+        if float.is_infinite() && !infinite_by_name {
             return Err(FloatError::NotANumber);
         }
         Ok(Decimal { float, fixed: parse_fixed(text) })

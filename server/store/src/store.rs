@@ -17,6 +17,7 @@ use crate::data::editor::{Edit, Editor};
 use crate::data::packed::Packed;
 use crate::data::page::{Entry, NewValue, Value};
 use crate::data::table::{HashKey, Table};
+use crate::dialect::Dialect;
 use crate::events::Events;
 use crate::limits::budget::{Budget, Limits, TIME_LIMIT_DEFAULT_MS};
 use crate::limits::disks::Disks;
@@ -92,6 +93,10 @@ pub struct Store {
     pub(crate) expired: u64,
     /// The keys that are gone, for `WATCH`. This is not replicated state either.
     pub(crate) removals: Removals,
+    /// Follows the active application version, which the replica keeps track of.
+    pub(crate) dialect: Dialect,
+    /// Whether the current command comes from a script.
+    pub(crate) is_in_script: bool,
     pub(crate) events: Events,
     pub(crate) journal: Journal,
     /// The command that [`Store::apply_shared`] is currently running.
@@ -141,6 +146,8 @@ impl Store {
             disks: Disks::default(),
             expired: 0,
             removals: Removals::default(),
+            dialect: Dialect::of(crate::VERSION),
+            is_in_script: false,
             events: Events::default(),
             journal: Journal::default(),
             shared_command: None,
@@ -353,10 +360,18 @@ impl Store {
         })
     }
 
+    /// Makes commands behave as in this application version. A store starts with the newest one.
+    pub fn set_version(&mut self, version: u32) {
+        self.dialect = Dialect::of(version);
+    }
+
     /// Removes every key of the selected database.
     pub(crate) fn clear(&mut self) {
         if self.table.len() > 0 {
             self.record_flushed_keys();
+            if self.events.recorded.ready {
+                self.events.push(crate::Event::Flushed);
+            }
             self.replace_table(Table::new(self.table.hash_key()));
         }
     }
@@ -409,7 +424,7 @@ impl Store {
         let next_version = self.modifications + 1;
         let edit = if entry.is_none_or(|entry| entry.is_packed) {
             let packed = entry.map_or(Packed::empty(kind), |entry| Packed::new(entry.value));
-            Editor::of_packed(packed).run(change)
+            Editor::of_packed(packed, self.dialect).run(change)
         } else {
             self.record_entry(key);
             let Database { table, memory_bytes, .. } = self.selected_mut();
@@ -557,11 +572,16 @@ impl Store {
         self.record_entry(key);
         let Database { table, deadlines, memory_bytes, .. } = self.selected_mut();
         let mut found = None;
+        let mut had_groups = false;
         let value = table.remove(key, keep, |hash, entry| {
             found = Some((entry.deadline_ms, hash, entry.version));
+            had_groups = has_groups(entry.collection);
             deadlines.change(hash, entry.deadline_ms, 0);
             *memory_bytes -= entry_bytes(key, entry.value, entry.collection);
         });
+        if had_groups {
+            self.notify_ready(key, usize::MAX);
+        }
         found.map(|(deadline_ms, hash, version)| Removed { value, deadline_ms, hash, version })
     }
 
@@ -578,11 +598,16 @@ impl Store {
         let Database { table, deadlines, memory_bytes, .. } = self.selected_mut();
         *memory_bytes += entry_bytes(key, value.bytes(), value.collection());
         let mut old_ms = 0;
+        let mut had_groups = false;
         let old = table.put(key, value, deadline_ms, version, |hash, old| {
             old_ms = old.map_or(0, |old| old.deadline_ms);
+            had_groups = old.is_some_and(|old| has_groups(old.collection));
             deadlines.change(hash, old_ms, deadline_ms);
             *memory_bytes -= old.map_or(0, |old| entry_bytes(key, old.value, old.collection));
         });
+        if had_groups {
+            self.notify_ready(key, usize::MAX);
+        }
         self.notify_replaced(key, old_ms);
         self.discard(old);
     }
@@ -624,6 +649,13 @@ impl Store {
         }
         self.discarded.clear();
     }
+}
+
+/// Whether this is a stream with consumer groups. If it goes away, their blocked readers must wake
+/// up and fail.
+#[inline]
+fn has_groups(collection: Option<&Arc<Collection>>) -> bool {
+    collection.is_some_and(|it| it.groups().len() > 0)
 }
 
 /// Frees the keys that a flush has removed.

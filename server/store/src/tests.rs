@@ -1,6 +1,7 @@
 //! Tests for the store's determinism, time handling, key versions and checkpoints.
 
 mod collections;
+mod dialects;
 mod disks;
 mod formats;
 mod limits;

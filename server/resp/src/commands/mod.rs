@@ -195,8 +195,6 @@ pub fn exists(command: &str, subcommand: Option<&str>) -> bool {
 fn late_subcommands(command: &str) -> &'static str {
     match command {
         "memory" => "usage",
-        "xgroup" => "create createconsumer delconsumer destroy setid",
-        "xinfo" => "consumers groups stream",
         _ => "",
     }
 }
@@ -396,6 +394,15 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
             ("sentinels", 3),
             ("slaves", 3),
         ],
+        "xgroup" => &[
+            ("create", -5),
+            ("createconsumer", 5),
+            ("delconsumer", 5),
+            ("destroy", 4),
+            ("help", 2),
+            ("setid", -5),
+        ],
+        "xinfo" => &[("consumers", 4), ("groups", 3), ("help", 2), ("stream", -3)],
         _ => &[],
     }
 }

@@ -354,6 +354,7 @@ impl Dispatcher {
                 Event::Ready { database, key, count } => {
                     self.broker.waiters().wake(&(database, key), count)
                 }
+                Event::Flushed => self.broker.waiters().wake_groups(),
             }
         }
     }

@@ -86,6 +86,15 @@ impl Waiters {
         }
     }
 
+    /// Wakes the consumers of all groups, so that they notice if theirs is gone.
+    pub(super) fn wake_groups(&self) {
+        for signal in self.by_key.values().flat_map(BTreeMap::values) {
+            if let Some(Competitors::Group(_)) = signal.competitors {
+                signal.wake();
+            }
+        }
+    }
+
     /// Wakes all waiters. Used when events were lost.
     pub(super) fn wake_all(&self) {
         for signal in self.by_key.values().flat_map(BTreeMap::values) {

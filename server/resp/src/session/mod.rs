@@ -519,7 +519,7 @@ impl RedisSession {
     ) -> Flow {
         match control {
             Control::Multi if self.transaction.is_some() => {
-                self.answer(batch, |w| w.error("ERR MULTI calls can not be nested"))
+                self.reject(batch, "ERR MULTI calls can not be nested")
             }
             Control::Multi => {
                 self.transaction = Some(Transaction::new(self.login.user.clone()));
@@ -567,7 +567,7 @@ impl RedisSession {
         backend: &B,
     ) -> Flow {
         if self.transaction.is_some() {
-            return self.answer(batch, |w| w.error("ERR WATCH inside MULTI is not allowed"));
+            return self.reject(batch, "ERR WATCH inside MULTI is not allowed");
         }
         // The batch may write to the keys.
         if batch.has_commands() {

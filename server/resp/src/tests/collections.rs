@@ -1,4 +1,5 @@
-//! Tests collections by comparing generated commands against Redis, and tests blocking commands.
+//! Tests collections by comparing generated commands against Redis and Valkey, and tests blocking
+//! commands.
 
 use super::differential::{Redis, ask, connect};
 use super::*;
@@ -138,8 +139,25 @@ async fn long_commands_on_collections_match_redis() {
         quorate_support::skip("redis-server is not installed");
         return;
     };
-    let address = random_scripts::start().await;
-    let (mut theirs, mut ours) = connect(redis_address, address).await;
+    compare_generated_commands(redis_address, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "very slow"]
+async fn long_commands_on_collections_match_valkey() {
+    let Some((_valkey, address)) = Redis::launch("valkey-server", &std::env::temp_dir()).await
+    else {
+        quorate_support::skip("valkey-server is not installed");
+        return;
+    };
+    compare_generated_commands(address, 2).await;
+}
+
+/// Application version 1 follows Redis 7.0. Version 2 follows Valkey, also in the order of small
+/// collections, but keeps Redis' error messages.
+async fn compare_generated_commands(reference: std::net::SocketAddr, version: u32) {
+    let address = random_scripts::start_in_version(version).await;
+    let (mut theirs, mut ours) = connect(reference, address).await;
 
     let count =
         std::env::var("QUORATE_COMMANDS").map_or(COMMANDS, |it| it.parse().expect("a number"));
@@ -158,6 +176,8 @@ async fn long_commands_on_collections_match_redis() {
             ask(&mut ours, reset.as_bytes()).await;
         }
         let (words, is_unordered) = generate(&mut random);
+        let is_unordered =
+            is_unordered && (version == 1 || words[0].contains("RAND") || words[0] == "SUNION");
         untested.retain(|name| !words[0].eq_ignore_ascii_case(name));
         // In a transaction or a script nothing blocks.
         let script = ["EVAL", "return redis.pcall(unpack(ARGV))", "0"].map(String::from);
@@ -174,6 +194,9 @@ async fn long_commands_on_collections_match_redis() {
             let text = String::from_utf8_lossy(&reply);
             let mut lines: Vec<&str> = text.lines().collect();
             lines.truncate(lines.len() - 3);
+            for error in lines.iter_mut().filter(|line| version > 1 && line.starts_with('-')) {
+                *error = error.split(' ').next().unwrap_or_default();
+            }
             if is_unordered {
                 lines.sort_unstable();
             }
@@ -319,4 +342,34 @@ async fn idle_consumers_of_a_group_cost_no_writes_and_miss_no_entries() {
     until_blocked(&backend, 10).await;
     producer.check("XGROUP DESTROY s g", ":1\r\n").await;
     until_blocked(&backend, 0).await;
+}
+
+#[tokio::test]
+async fn blocked_consumer_fails_when_its_stream_is_gone() {
+    let backend = Single::new(1);
+    let mut producer = Client::connect(&backend);
+    for (command, reply, error) in [
+        ("DEL s", ":1\r\n", "-NOGROUP"),
+        ("FLUSHALL", "+OK\r\n", "-NOGROUP"),
+        ("SET s v", "+OK\r\n", "-WRONGTYPE"),
+    ] {
+        producer.check("XGROUP CREATE s g $ MKSTREAM", "+OK\r\n").await;
+        let mut consumer = blocked(&backend, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >").await;
+        producer.check(command, reply).await;
+        consumer.expect(error).await;
+        until_blocked(&backend, 0).await;
+    }
+}
+
+#[tokio::test]
+async fn polling_consumer_is_not_idle() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    c.check("XGROUP CREATE s g $ MKSTREAM", "+OK\r\n").await;
+    for now_ms in [1, 5_000] {
+        backend.set_time(now_ms);
+        c.check("XREADGROUP GROUP g c BLOCK 1 STREAMS s >", "*-1\r\n").await;
+        let fields = "$4\r\nname\r\n$1\r\nc\r\n$7\r\npending\r\n:0\r\n$4\r\nidle\r\n:0\r\n";
+        c.check("XINFO CONSUMERS s g", &format!("*1\r\n*6\r\n{fields}")).await;
+    }
 }

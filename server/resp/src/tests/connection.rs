@@ -100,10 +100,21 @@ async fn transaction_with_an_unknown_command_is_aborted() {
     c.expect("+OK\r\n-ERR unknown command 'nosuch', with args beginning with: \r\n").await;
     c.expect("+QUEUED\r\n").await;
     c.expect(abort).await;
-    c.send(b"MULTI\r\nMULTI\r\nWATCH k\r\nSET k 2\r\nEXEC\r\n").await;
-    c.expect("+OK\r\n-ERR MULTI calls can not be nested\r\n").await;
-    c.expect("-ERR WATCH inside MULTI is not allowed\r\n+QUEUED\r\n*1\r\n+OK\r\n").await;
-    c.check("GET k", "$1\r\n2\r\n").await;
+}
+
+#[tokio::test]
+async fn misplaced_command_aborts_the_transaction() {
+    let mut c = Client::connect(&Single::new(1));
+    for (command, error) in [
+        ("MULTI", "MULTI calls can not be nested"),
+        ("WATCH k", "WATCH inside MULTI is not allowed"),
+        ("XGROUP FOO", "unknown subcommand 'FOO'. Try XGROUP HELP."),
+        ("XINFO STREAM", "wrong number of arguments for 'xinfo|stream' command"),
+    ] {
+        c.send(format!("MULTI\r\n{command}\r\nEXEC\r\n").as_bytes()).await;
+        c.expect(&format!("+OK\r\n-ERR {error}\r\n")).await;
+        c.expect("-EXECABORT Transaction discarded because of previous errors.\r\n").await;
+    }
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@
 //!
 //! - random or unordered replies, and TTLs in milliseconds;
 //! - `SET` with an expiry time in the past, because Redis counts the expired key;
-//! - a watched key that is created and then removed, which only Redis treats as modified.
+//! - `MULTI` or `WATCH` inside a transaction, which aborts it as in Valkey.
 
 use super::*;
 use crate::commands::lookup;
@@ -40,8 +40,16 @@ impl Redis {
 
     /// The same with the data in `directory`.
     pub(super) async fn start_in(directory: &std::path::Path) -> Option<(Redis, SocketAddr)> {
+        Self::launch("redis-server", directory).await
+    }
+
+    /// The same with any compatible server.
+    pub(super) async fn launch(
+        program: &str,
+        directory: &std::path::Path,
+    ) -> Option<(Redis, SocketAddr)> {
         let address: SocketAddr = quorate_rig::loopback_addresses(1)[0].parse().expect("valid");
-        let child = Command::new("redis-server")
+        let child = Command::new(program)
             .args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string()])
             .args(["--save", "", "--appendonly", "no", "--dir"])
             .arg(directory)
@@ -52,7 +60,7 @@ impl Redis {
         let redis = Redis(child);
         let deadline = Instant::now() + DEADLINE;
         while TcpStream::connect(address).await.is_err() {
-            assert!(Instant::now() < deadline, "redis-server does not answer");
+            assert!(Instant::now() < deadline, "{program} does not answer");
             tokio::task::yield_now().await;
         }
         Some((redis, address))
@@ -202,7 +210,7 @@ const REMOVING: &[&str] = &[
     "WATCH K",
     "WATCH K K",
 ];
-/// Templates for sequences without large integers, which Redis rounds and this store does not.
+/// Templates for sequences with floats.
 const FLOATING: &[&str] = &[
     "SET K W",
     "INCRBYFLOAT K F",
@@ -242,15 +250,27 @@ pub(super) struct Generator {
     /// Whether the deadlines of the sequence are absolute or relative. Mixing them would make
     /// replies depend on the clock.
     pub(super) absolute: bool,
-    pub(super) watching: bool,
     pub(super) floating: bool,
     /// Whether scripts call the commands.
     pub(super) scripted: bool,
 }
 
 impl Generator {
-    pub(super) fn command(&mut self) -> Vec<String> {
-        let removing = !self.watching && self.random.below(6) == 0;
+    pub(super) fn sequence(&mut self) -> Vec<Vec<String>> {
+        let mut is_open = false;
+        let is_allowed = |command: &Vec<String>| match command[0].as_str() {
+            "MULTI" => !std::mem::replace(&mut is_open, true),
+            "WATCH" => !is_open,
+            name => {
+                is_open &= !matches!(name, "EXEC" | "DISCARD");
+                true
+            }
+        };
+        (0..COMMANDS_PER_SEQUENCE).map(|_| self.command()).filter(is_allowed).collect()
+    }
+
+    fn command(&mut self) -> Vec<String> {
+        let removing = self.random.below(6) == 0;
         let templates = match removing {
             _ if self.floating => FLOATING,
             true => REMOVING,
@@ -260,19 +280,16 @@ impl Generator {
         if self.absolute && RELATIVE.contains(&template) {
             return self.command();
         }
-        match template.split(' ').next() {
-            Some("WATCH") => self.watching = true,
-            Some("EXEC" | "DISCARD" | "UNWATCH") => self.watching = false,
-            _ => {}
-        }
         let command: Vec<String> = template.split(' ').flat_map(|word| self.word(word)).collect();
         if !self.scripted {
             return command;
         }
         // Scripts call only commands that name their keys. Lua has no exact integers above 2^53.
         let is_callable = lookup(command[0].as_bytes()).is_some_and(|spec| spec.has_keys());
-        if !is_callable || self.watching || command.iter().any(|word| word.contains("922337")) {
-            self.watching = false;
+        if !is_callable
+            || command[0] == "WATCH"
+            || command.iter().any(|word| word.contains("922337"))
+        {
             return self.command();
         }
         let call = ["EVAL", "return redis.pcall(unpack(ARGV))", "0"].map(str::to_owned);
@@ -378,9 +395,8 @@ async fn long_replies_to_generated_requests_match_redis() {
         let random = Random(Prng::new(seed));
         let floating = seed % 8 == 7;
         let scripted = seed % 8 == 5;
-        let mut generator = Generator { random, absolute, watching: false, floating, scripted };
-        let commands: Vec<Vec<String>> =
-            (0..COMMANDS_PER_SEQUENCE).map(|_| generator.command()).collect();
+        let mut generator = Generator { random, absolute, floating, scripted };
+        let commands = generator.sequence();
         let requests: Vec<u8> = commands.iter().flat_map(|command| encode(command)).collect();
         let expected = ask(&mut theirs, &requests).await;
         let got = ask(&mut ours, &requests).await;

@@ -110,6 +110,8 @@ async fn files_and_payloads_pass_between_redis_and_the_store() {
     ask(&mut ours, b"FLUSHALL\r\n").await;
     copy(&mut theirs, &mut ours).await;
     ask(&mut theirs, b"FLUSHALL\r\nCONFIG SET sanitize-dump-payload yes\r\n").await;
+    // Later versions dump the streams with 16,378-byte values in a form that Redis rejects.
+    *backend.0.application_version.lock() = 1;
     copy(&mut ours, &mut theirs).await;
     assert!(contents(&mut theirs).await == expected, "after DUMP and RESTORE");
 }

@@ -98,7 +98,7 @@ impl Single {
             replies_max: AtomicUsize::new(usize::MAX),
             failure: Mutex::new(None),
             absences: Mutex::default(),
-            application_version: Mutex::new(1),
+            application_version: Mutex::new(quorate_store::VERSION),
             max_command_bytes: AtomicUsize::new(SizeLimits::default().max_command_bytes),
         }))
     }
@@ -150,6 +150,7 @@ impl Single {
         if let Some(failure) = self.0.failure.lock().clone() {
             return Err(failure);
         }
+        self.store().set_version(*self.0.application_version.lock());
         let mut replies = BytesMut::new();
         let mut rest = commands;
         let mut found = 0;

@@ -159,6 +159,7 @@ async fn idle_workers_write_nothing() {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
     c.check("XGROUP CREATE events group $ MKSTREAM", "+OK\r\n").await;
+    c.check("XGROUP CREATECONSUMER events group worker", ":1\r\n").await;
     c.check("RPUSH active job", ":1\r\n").await;
     backend.take_calls();
     for poll in [

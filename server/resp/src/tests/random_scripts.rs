@@ -1,7 +1,7 @@
 //! Tests with randomly generated scripts. Set `QUORATE_SCRIPTS` to choose how many, and
 //! `QUORATE_SEED` to choose the seed.
 //!
-//! These tests are skipped if `redis-server` (7.x) is not on the `PATH`.
+//! The comparison is skipped if `valkey-server` (9.1) is not on the `PATH`.
 
 use super::differential::{Redis, ask, connect};
 use super::*;
@@ -16,9 +16,8 @@ const DEPTH: u64 = 4;
 /// The script grammar. `$` followed by a letter expands to one of that letter's alternatives, which
 /// are separated by `;`. The first list holds the alternatives that end the recursion.
 ///
-/// The grammar avoids the known differences listed in `docs/server/redis.md`. Fractions and large
-/// numbers are never implicitly converted to strings, positions are small, and no result depends on
-/// the iteration order of `pairs`.
+/// The grammar avoids the known differences listed in `docs/server/redis.md`. For example, no
+/// result depends on the iteration order of `pairs`.
 const RULES: [(char, &str, &str); 9] = [
     // Statements. Some commands fail, since the key has another type.
     (
@@ -55,7 +54,7 @@ const RULES: [(char, &str, &str); 9] = [
     (
         's',
         r#"'';'a';'Hello, World';'12';' x y ';'a/b"\\\n';'(a(b))';'é';ARGV[1];KEYS[1]"#,
-        "($s .. $s);($s .. #$s);($s):upper();($s):lower();($s):rep($i % 4);($s):sub($i, $i);\
+        "($s .. $s);($s .. #$s);($s .. $n);($s):upper();($s):lower();($s):rep($i % 4);($s):sub($i, $i);\
          tostring(($s):match($p));(($s):gsub($p, '<%0>'));(($s):gsub($p, string.upper, 2));\
          ('%5d|%-4s|%x'):format($i, $s, #$s);('%.3f %g %.17g'):format($n, $n, $n);type($v);\
          bit.tohex($n, $i);redis.sha1hex($b);cjson.encode($v);table.concat({$s, $s}, $s);\
@@ -127,10 +126,16 @@ fn setting(name: &str, default: u64) -> u64 {
 
 /// Serves an empty store on a loopback port.
 pub(super) async fn start() -> std::net::SocketAddr {
+    start_in_version(quorate_store::VERSION).await
+}
+
+pub(super) async fn start_in_version(version: u32) -> std::net::SocketAddr {
+    let backend = Single::new(1);
+    *backend.0.application_version.lock() = version;
     let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     let never = std::future::pending();
-    tokio::spawn(serve(listener, None, Single::new(1), Arc::default(), Arc::default(), never));
+    tokio::spawn(serve(listener, None, backend, Arc::default(), Arc::default(), never));
     address
 }
 
@@ -148,12 +153,13 @@ async fn run(stream: &mut TcpStream, script: &str) -> (Option<String>, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "very slow"]
-async fn long_generated_scripts_match_redis() {
-    let Some((_redis, redis_address)) = Redis::start().await else {
-        quorate_support::skip("redis-server is not installed");
+async fn long_generated_scripts_match_valkey() {
+    let Some((_valkey, address)) = Redis::launch("valkey-server", &std::env::temp_dir()).await
+    else {
+        quorate_support::skip("valkey-server is not installed");
         return;
     };
-    let (mut theirs, mut ours) = connect(redis_address, start().await).await;
+    let (mut theirs, mut ours) = connect(address, start().await).await;
 
     let count = setting("QUORATE_SCRIPTS", SCRIPTS);
     let mut random = Prng::new(setting("QUORATE_SEED", 1));
@@ -165,7 +171,7 @@ async fn long_generated_scripts_match_redis() {
         let expected = run(&mut theirs, &script).await;
         errors += u64::from(expected.0.is_none());
         if got != expected {
-            differences.push(format!("{script}\n   ours: {got:?}\n  Redis: {expected:?}\n"));
+            differences.push(format!("{script}\n   ours: {got:?}\n  Valkey: {expected:?}\n"));
         }
         if got != expected || number % 50 == 0 {
             ask(&mut ours, b"FLUSHALL\r\nSCRIPT FLUSH\r\n").await;

@@ -350,6 +350,44 @@ async fn numbers_become_text_as_in_valkey() {
     eval(&mut Client::connect(&Single::new(1)), "return 1e19", "0", ":-9223372036854775808").await;
 }
 
+/// Plain Luau gives another result for each of these, without an error.
+#[tokio::test]
+async fn lua_behaves_as_in_valkey() {
+    check_texts(&[
+        (r"return '\x41\z b\u{41}\\x' .. [[\x]]", r"x41z bu{41}\x\x"),
+        (r"return ('%s|%5s|%c|%%'):format('a\0b', 'c\0d', 0)", "a|    c||%"),
+        ("local t = setmetatable({7}, {__len = error}) return #t .. -#t + 1 .. unpack(t)", "107"),
+        ("return ('hello'):sub(2, 2 ^ 40) .. ('hello'):find('', 9)", "ello6"),
+        ("return (('a g%g'):gsub('%g%%g', '-'))", "a -"),
+        ("return tostring(math.log(8, 2))", "2.0794415416798"),
+        ("math.randomseed(1) return math.random(100) .. ' ' .. math.random(1, 100)", "5 46"),
+        ("return type(rawget(_G, '__statement'))", "nil"),
+        (
+            "redis.call('sadd', 's', 'b', 'c', 'a') \
+             return table.concat(redis.call('sort', 's', 'by', 'nosort'))",
+            "abc",
+        ),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn scripts_return_resp3_types() {
+    let script = "redis.setresp(3) return {false, true, {big_number = '123'}, \
+                  {verbatim_string = {format = 'txt', string = 'hi'}}}";
+    let simplified = "*4\r\n:0\r\n:1\r\n$3\r\n123\r\n$2\r\nhi\r\n";
+    let backend = Single::new(1);
+    eval(&mut Client::connect(&backend), script, "0", simplified).await;
+
+    let mut session = RedisSession::new(1, None, Arc::default(), Arc::default());
+    session.protocol = wire::writer::Protocol::Resp3;
+    let mut c = Client::connect_as(&backend, session, 1 << 20);
+    eval(&mut c, script, "0", "*4\r\n#f\r\n#t\r\n(123\r\n=6\r\ntxt:hi\r\n").await;
+    // A replica of the previous release could not decode those types.
+    *backend.0.application_version.lock() = 1;
+    eval(&mut c, script, "0", simplified).await;
+}
+
 #[tokio::test]
 async fn scripts_take_and_return_many_values() {
     let mut c = Client::connect(&Single::new(1));

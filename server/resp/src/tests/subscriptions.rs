@@ -112,14 +112,9 @@ async fn notifications_about_keys_match_redis() {
     for seed in 0..1_000 {
         let random = Random(Prng::new(seed));
         let floating = seed % 8 == 7;
-        let mut generator = Generator {
-            random,
-            absolute: seed % 2 == 0,
-            watching: false,
-            floating,
-            scripted: false,
-        };
-        let commands: Vec<Vec<String>> = (0..12).map(|_| generator.command()).collect();
+        let mut generator =
+            Generator { random, absolute: seed % 2 == 0, floating, scripted: false };
+        let commands = generator.sequence();
         let mut requests: Vec<u8> = commands.iter().flat_map(|command| encode(command)).collect();
         requests.extend_from_slice(b"DISCARD\r\nUNWATCH\r\nFLUSHALL\r\n");
         requests.extend_from_slice(b"PUBLISH __keyspace@0__:end --marks--\r\nPING --marks--\r\n");

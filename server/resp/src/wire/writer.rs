@@ -128,6 +128,16 @@ impl<'a> Writer<'a> {
             Token::Pair if is_resp3 => self.array(2),
             Token::Group if !is_resp3 => self.array(2),
             Token::Pair | Token::Group => {}
+            Token::Boolean(flag) if is_resp3 => self.line(b'#', if flag { b"t" } else { b"f" }),
+            Token::BigNumber(text) if is_resp3 => self.line(b'(', text),
+            Token::Verbatim(text) if is_resp3 => {
+                self.number(b'=', text.len() as i64);
+                self.out.put_slice(text);
+                self.out.put_slice(b"\r\n");
+            }
+            Token::Boolean(_) | Token::BigNumber(_) | Token::Verbatim(_) => {
+                self.token(token.simplified())
+            }
             // The connection resubmits postponed commands, so this should be unreachable.
             Token::Postponed => self.error(
                 "ERR internal error: the command was postponed but not retried. Please report \

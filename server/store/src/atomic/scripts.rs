@@ -262,6 +262,9 @@ impl Workspace<'_> {
                 // A `SELECT` inside a script only lasts until the script ends.
                 self.store.select(database);
                 ran.map_err(Failure::aborted)?;
+                if !self.store.dialect.is_valkey() {
+                    simplify(start, reply).ok_or(Malformed)?;
+                }
                 match Token::take(&mut &reply[start..]) {
                     // `Postponed` would make the front end run the script again. A correct
                     // interpreter never returns it.
@@ -289,6 +292,15 @@ impl Workspace<'_> {
             _ => self.execute_counted(command, reply).map(|work| self.work += work),
         }
     }
+}
+
+/// Removes the tokens that application version 1 can't decode from the reply at `start`.
+fn simplify(start: usize, reply: &mut BytesMut) -> Option<()> {
+    let mut tokens = &reply.split_off(start)[..];
+    while !tokens.is_empty() {
+        Token::take(&mut tokens)?.simplified().encode(reply);
+    }
+    Some(())
 }
 
 pub(crate) fn is_script(command: &[u8]) -> bool {
@@ -500,12 +512,14 @@ impl Store {
     fn run_effect(&mut self, command: &Command<'_>, reply: &mut BytesMut) -> Outcome<u64> {
         let start = reply.len();
         let mut budget = self.budget();
+        self.is_in_script = true;
         let ran = if command.is_write() {
             budget.headroom = self.headroom();
             self.write(command, &mut budget, reply)
         } else {
             self.read_selected(command, &mut budget, reply)
         };
+        self.is_in_script = false;
         match ran {
             Err(failure) if failure.is_hard_limit() => return Err(failure),
             Err(failure) => failure.replace_reply(start, reply),

@@ -8,7 +8,7 @@
 
 use super::watches::decode_watch;
 use crate::Resource;
-use crate::commands::{Failure, Outcome};
+use crate::commands::{Circumstances, Failure, Outcome};
 use crate::formats::command::Command;
 use crate::formats::frame::SLACK_BYTES;
 use crate::formats::items::Items;
@@ -110,7 +110,7 @@ impl Store {
     /// commands fail without being run.
     pub(crate) fn read_transaction(
         &self,
-        (mut database, now_ms): (u8, u64),
+        (mut database, circumstances): (u8, Circumstances),
         watches: Items<'_>,
         commands: Items<'_>,
         budget: &mut Budget,
@@ -132,7 +132,7 @@ impl Store {
                 if let Command::Select { database: next } = command {
                     database = next;
                 }
-                self.read((database, now_ms), &command, budget, reply)
+                self.read((database, circumstances), &command, budget, reply)
             });
             // Check the length again, because integers are appended unchecked and `LPOS` can return
             // any number of them. We keep a very short reply even if it is over the limit, because

@@ -140,13 +140,15 @@ impl<'a> Calculation<'a> {
     fn result(&mut self, call: &mut Call<'_>) -> Outcome<Collection> {
         // An intersection iterates over its smallest operand. Redis also sums the scores in this
         // order.
-        if self.algebra != Algebra::Difference {
+        let is_ordered = call.dialect.is_valkey() && self.kind == Kind::Set;
+        if self.algebra == Algebra::Intersection || self.algebra == Algebra::Union && !is_ordered {
             self.sources.sort_by_key(Source::len);
         }
         let visited = if self.algebra == Algebra::Union { self.sources.len() } else { 1 };
         let (visited, probed) = self.sources.split_at(visited);
 
-        let mut result = Collection::new(self.kind);
+        let mut result =
+            if is_ordered { Collection::ordered(self.kind) } else { Collection::new(self.kind) };
         for source in visited {
             for member in source.collection.iter().flat_map(|it| it.iter()) {
                 let score = zero_for_nan(source.score(member));
@@ -202,7 +204,7 @@ impl<'a> Calculation<'a> {
 pub(super) fn sets(store: &Database, call: &mut Call<'_>, algebra: Algebra) -> Outcome {
     let result = Calculation::new(store, algebra, Kind::Set, call.args)?.result(call)?;
     call.put(Token::Set(result.len() as u64));
-    result.elements().iter().try_for_each(|member| call.bulk(member.name()))
+    result.members().try_for_each(|member| call.bulk(member.name()))
 }
 
 pub(super) fn store_sets(store: &mut Store, call: &mut Call<'_>, algebra: Algebra) -> Outcome {

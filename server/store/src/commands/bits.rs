@@ -204,7 +204,18 @@ fn write(store: &mut Store, call: &mut Call<'_>, accesses: &[(Field, Access)]) -
 
 /// `BITFIELD`.
 pub(super) fn fields(store: &mut Store, call: &mut Call<'_>) -> Outcome {
-    let accesses = parse_accesses(&call.args[1..])?;
+    let mut accesses = parse_accesses(&call.args[1..])?;
+    for (field, access) in &mut accesses {
+        // Valkey's range check overflows for numbers near -2^63, which then count as too high.
+        if let Access::Set(number, Overflow::Saturate) = access
+            && call.dialect.is_valkey()
+            && field.is_signed
+            && field.bits < 64
+            && -field.min() - 1 - i128::from(*number) > i64::MAX.into()
+        {
+            *number = i64::MAX;
+        }
+    }
     call.array(accesses.len());
     write(store, call, &accesses)
 }
@@ -238,12 +249,23 @@ pub(super) fn get(database: &Database, call: &mut Call<'_>) -> Outcome {
 
 /// `BITCOUNT`.
 pub(super) fn count(database: &Database, call: &mut Call<'_>) -> Outcome {
-    // As in Redis, an absent key gives 0 even if the options are invalid.
-    if !database.contains(call.key()) {
+    let mut options = &call.args[1..];
+    let to_the_end;
+    if call.dialect.is_valkey() {
+        if let [start] = options {
+            to_the_end = [*start, b"-1"];
+            options = &to_the_end;
+        } else if let [_, _, unit] = options {
+            choose(unit, ["byte", "bit"])?;
+        }
+        // Valkey checks the options before the key's type.
+        counted_bits(options, 0)?;
+    } else if !database.contains(call.key()) {
+        // Redis 7.0 doesn't check the options in this case.
         return call.count(0);
     }
     let stored = Draft::of(database, call.key())?.stored;
-    let bits = counted_bits(&call.args[1..], stored.len())?;
+    let bits = counted_bits(options, stored.len())?;
     if bits.is_empty() {
         return call.count(0);
     }

@@ -10,9 +10,12 @@
 use crate::data::collection::Collection;
 use crate::data::page::Entry;
 use crate::data::view::View;
+use crate::dialect::Dialect;
+use crate::extended;
 use crate::formats::reply::Token;
 use crate::limits::budget::{Budget, CHANGE_WORK, PACKED_SEARCH_WORK, REPLY_TOO_LONG};
-use crate::number::{format_double, parse_double, parse_integer};
+use crate::number::{FloatError, add_decimals, format_double, parse_double, parse_integer};
+use crate::shortest::format_shortest;
 use bytes::BytesMut;
 use quorate_consensus::prng::Prng;
 use std::borrow::Cow;
@@ -33,6 +36,9 @@ const ELEMENT_WORK: u64 = 30;
 const BYTES_PER_WORK: u64 = 2;
 /// Work for printing a score.
 const SCORE_WORK: u64 = 200;
+
+/// Work for each decimal place that an exact sum spans.
+const DIGIT_WORK: u64 = 60;
 
 /// A result, or an error reply.
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
@@ -103,6 +109,8 @@ pub(crate) struct Call<'a> {
     /// The current time in milliseconds since the Unix epoch. This is the replicated time, or
     /// possibly a later time for a read.
     pub(crate) now_ms: u64,
+    pub(crate) dialect: Dialect,
+    pub(crate) is_in_script: bool,
     /// The only randomness that a command may use. Its seed is part of the encoded command, so all
     /// replicas draw the same numbers.
     pub(crate) random: Prng,
@@ -233,7 +241,24 @@ impl<'a> Call<'a> {
 
     pub(super) fn score(&mut self, score: f64) -> Outcome {
         self.spend(SCORE_WORK)?;
-        self.finish(Token::Double(format_double(score, 17).as_bytes()))
+        self.finish(Token::Double(self.format_score(score).as_bytes()))
+    }
+
+    pub(super) fn format_score(&self, score: f64) -> String {
+        match self.dialect {
+            Dialect::Original => format_double(score, 17),
+            Dialect::Valkey => format_shortest(score),
+        }
+    }
+
+    /// Adds two numbers for `INCRBYFLOAT`. The outer error is a hard limit.
+    pub(super) fn add_floats(&mut self, a: &[u8], b: &[u8]) -> Outcome<Result<String, FloatError>> {
+        if !self.dialect.is_valkey() {
+            return Ok(add_decimals(a, b));
+        }
+        let mut digits = 0;
+        let sum = extended::add(a, b, &mut digits);
+        self.spend(DIGIT_WORK * digits).map(|()| sum)
     }
 
     pub(super) fn wrong_arity<T>(&self) -> Outcome<T> {

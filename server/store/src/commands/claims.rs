@@ -6,7 +6,7 @@
 //! `consumers.rs`.
 
 use super::call::{Call, Outcome, SYNTAX, is, quote};
-use super::consumers::{PENDING_CHANGES, check_consumer, open, put_pending, save};
+use super::consumers::{PENDING_CHANGES, check_consumer, open, put_pending, save, visit};
 use super::streams::{find, parse_id, parse_limit, put_entry, put_id, step};
 use crate::data::collection::{Collection, StreamId};
 use crate::data::groups::Group;
@@ -27,6 +27,7 @@ struct Claim<'a> {
     deliveries: Option<u64>,
     is_forced: bool,
     has_only_ids: bool,
+    is_consumer_new: bool,
     claimed: Vec<StreamId>,
     /// Pending entries that the stream no longer has.
     deleted: Vec<StreamId>,
@@ -68,8 +69,22 @@ impl<'a> Claim<'a> {
         put_pending(call, stream, group, (id, self.consumer), delivery)
     }
 
-    /// Appends the claimed entries. As in Redis 7.0, the consumer is only created if it claimed
-    /// something.
+    /// In Valkey, even a claim that finds nothing creates its consumer.
+    fn begin(&mut self, call: &mut Call<'_>, (stream, group): (&mut Collection, Group)) -> Outcome {
+        self.is_consumer_new =
+            call.dialect.is_valkey() && visit(call, stream, group, self.consumer)?;
+        Ok(())
+    }
+
+    fn save(&self, store: &mut Store, key: &[u8], stream: Collection) -> Outcome {
+        save(store, key, stream)?;
+        if self.is_consumer_new {
+            store.notify("xgroup-createconsumer", key);
+        }
+        Ok(())
+    }
+
+    /// Appends the claimed entries.
     fn finish(&self, call: &mut Call<'_>, (stream, group): (&mut Collection, Group)) -> Outcome {
         if !self.claimed.is_empty() {
             stream.put_consumer(group, self.consumer, call.now_ms);
@@ -120,9 +135,10 @@ pub(super) fn claim(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     }
 
     stream.update_group(group);
+    claim.begin(call, (&mut stream, group))?;
     ids.into_iter().try_for_each(|id| claim.attempt(call, (&mut stream, group), id))?;
     claim.finish(call, (&mut stream, group))?;
-    save(store, call.key(), stream)
+    claim.save(store, call.key(), stream)
 }
 
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`.
@@ -144,6 +160,7 @@ pub(super) fn claim_idle(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     }
 
     let (mut stream, group) = open(store, call.key(), call.args[1])?;
+    claim.begin(call, (&mut stream, group))?;
     let pending_from =
         |stream: &Collection, first| stream.pending_from(group, None, first).next().map(|it| it.id);
     let mut next = pending_from(&stream, first);
@@ -159,5 +176,5 @@ pub(super) fn claim_idle(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     claim.finish(call, (&mut stream, group))?;
     call.array(claim.deleted.len());
     claim.deleted.iter().try_for_each(|id| put_id(call, *id))?;
-    save(store, call.key(), stream)
+    claim.save(store, call.key(), stream)
 }

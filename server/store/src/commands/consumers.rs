@@ -24,6 +24,9 @@ const NAME_BYTES_MAX: usize = 1_024;
 const RECORD_BYTES: usize = 128;
 /// The number of tree changes per pending entry.
 pub(super) const PENDING_CHANGES: usize = 4;
+/// A blocking read that finds nothing only updates its consumer's idle time if that is at least
+/// this long, so that workers with short timeouts don't fill the log.
+const IDLE_RESOLUTION_MS: u64 = 1_000;
 
 const SUBCOMMANDS: [(&str, i32); 5] =
     [("create", -5), ("createconsumer", 5), ("delconsumer", 5), ("destroy", 4), ("setid", -5)];
@@ -147,10 +150,15 @@ pub(super) fn administer(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         _ => return call.count(0),
     };
 
-    store.change(key, Stream, event, |old| {
-        *old = stream;
-        true
-    })?;
+    if call.dialect.is_valkey() && store.contains(key) {
+        save(store, key, stream)?;
+        store.notify(event, key);
+    } else {
+        store.change(key, Stream, event, |old| {
+            *old = stream;
+            true
+        })?;
+    }
     // Wake blocked readers, which may now find new entries or find that their group is gone.
     store.notify_ready(key, usize::MAX);
     call.finish(reply)
@@ -183,6 +191,7 @@ pub(super) fn read(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     // one's deliveries.
     let mut streams = BTreeMap::new();
     let mut requests = Vec::new();
+    let mut drained = Vec::new();
     for (key, id) in options.keys.iter().zip(options.ids) {
         // `open` would find a wrong type too, but that error must not get the suffix below.
         store.entry_of(key, Stream)?;
@@ -202,26 +211,26 @@ pub(super) fn read(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         };
         if after.is_some() || !undelivered(&stream, group).is_empty() {
             requests.push((*key, after));
-            streams.insert(*key, (stream, group));
+        } else if call.dialect.is_valkey() {
+            drained.push(*key);
+        } else {
+            continue;
         }
-    }
-    if requests.is_empty() {
-        return call.finish(Token::NilArray);
+        streams.insert(*key, (stream, group));
     }
 
-    call.put(Token::Groups(requests.len() as u64));
-    let mut joined = Vec::new();
     let shares = requests.len();
+    call.put(if shares == 0 { Token::NilArray } else { Token::Groups(shares as u64) });
+    let mut joined = Vec::new();
+    for key in drained {
+        let (stream, group) = streams.get_mut(key).expect("inserted with its key");
+        joined.extend(visit(call, stream, *group, consumer)?.then_some(key));
+    }
     for (key, after) in requests {
         let (stream, group) = streams.get_mut(key).expect("inserted with its request");
         call.put(Token::Group);
         call.bulk(key)?;
-        call.spend_changes(PENDING_CHANGES)?;
-        if !stream.has_consumer(*group, consumer) {
-            call.reserve(RECORD_BYTES + consumer.len())?;
-            joined.push(key);
-        }
-        stream.put_consumer(*group, consumer, call.now_ms);
+        joined.extend(visit(call, stream, *group, consumer)?.then_some(key));
         match after {
             None => deliver_new(call, stream, group, (consumer, &options), shares)?,
             Some(after) => deliver_again(call, stream, *group, (consumer, &options), after)?,
@@ -230,6 +239,22 @@ pub(super) fn read(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     streams.into_iter().try_for_each(|(key, (stream, _))| save(store, key, stream))?;
     joined.into_iter().for_each(|key| store.notify("xgroup-createconsumer", key));
     Ok(())
+}
+
+/// Resets a consumer's idle time in the cloned stream. Returns whether that created the consumer.
+pub(super) fn visit(
+    call: &mut Call<'_>,
+    stream: &mut Collection,
+    group: Group,
+    consumer: &[u8],
+) -> Outcome<bool> {
+    call.spend_changes(PENDING_CHANGES)?;
+    let is_new = !stream.has_consumer(group, consumer);
+    if is_new {
+        call.reserve(RECORD_BYTES + consumer.len())?;
+    }
+    stream.put_consumer(group, consumer, call.now_ms);
+    Ok(is_new)
 }
 
 /// The ranks of the entries that a group has not delivered.
@@ -314,13 +339,17 @@ pub(super) fn put_pending(
     call.reserve(stream.bytes().saturating_sub(before))
 }
 
-/// Whether `XREADGROUP` with these arguments would reply with nil, which changes nothing.
-pub(super) fn has_nothing_new(database: &Database, args: &[&[u8]]) -> bool {
-    let Ok(options) = ReadOptions::parse("xreadgroup", args) else { return false };
+/// Whether `XREADGROUP` would reply with nil, and need not update its consumer.
+pub(super) fn has_nothing_new(database: &Database, call: &Call<'_>) -> bool {
+    let Ok(options) = ReadOptions::parse("xreadgroup", call.args) else { return false };
     let Some((name, consumer)) = options.reader else { return false };
     let is_drained = |(key, id): (&&[u8], &&[u8])| {
         let Ok(Some(stream)) = database.collection(key, Stream) else { return false };
-        *id == b">" && stream.group(name).is_some_and(|it| undelivered(&stream, it).is_empty())
+        let Some(group) = stream.group(name) else { return false };
+        let is_recent = |seen_ms| call.now_ms.saturating_sub(seen_ms) < IDLE_RESOLUTION_MS;
+        *id == b">"
+            && undelivered(&stream, group).is_empty()
+            && (!call.dialect.is_valkey() || stream.seen_ms(group, consumer).is_some_and(is_recent))
     };
     check_consumer(consumer).is_ok() && options.keys.iter().zip(options.ids).all(is_drained)
 }

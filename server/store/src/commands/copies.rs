@@ -96,7 +96,7 @@ pub(super) fn dump(store: &Database, call: &mut Call<'_>) -> Outcome {
     call.budget.hold(bytes)?;
     call.spend_visit(PAYLOAD_BYTE_WORK * bytes)?;
     call.spend_changes(collection.as_ref().map_or(0, |it| it.groups().len()))?;
-    call.bulk(&rdb::dump(entry.value, collection.as_deref()))
+    call.bulk(&rdb::dump(entry.value, collection.as_deref(), call.dialect))
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ count]`.
@@ -127,7 +127,7 @@ pub(super) fn restore(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
     let payload = call.args[2];
     call.spend_visit(payload.len())?;
-    let loaded = rdb::load(payload, store.limits, call.budget);
+    let loaded = rdb::load(payload, (store.limits, call.dialect), call.budget);
     let value = loaded.map_err(|error| match error {
         rdb::Error::Checksum => "ERR DUMP payload version or checksum are wrong".into(),
         rdb::Error::TooMuchWork => TOO_MUCH_WORK,

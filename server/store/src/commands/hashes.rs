@@ -7,7 +7,7 @@ use crate::data::collection::Pair;
 use crate::data::database::Database;
 use crate::data::view::{Member, Text, View};
 use crate::formats::reply::Token;
-use crate::number::{FloatError, add_decimals, parse_integer};
+use crate::number::{FloatError, parse_integer};
 use crate::store::Store;
 
 fn find<'a>(hash: Option<View<'a>>, field: &[u8]) -> Option<Text<'a>> {
@@ -96,12 +96,13 @@ pub(super) fn increment_float(store: &mut Store, call: &mut Call<'_>) -> Outcome
     call.spend_visit(crate::limits::budget::FLOAT_WORK as usize)?;
     // Adding to 0 just validates the increment. As in Redis, an invalid increment is reported
     // before any error about the key.
-    add_decimals(b"0", by).map_err(|error| match error {
+    call.add_floats(b"0", by)?.map_err(|error| match error {
         FloatError::NotANumber => "ERR value is not a valid float",
         FloatError::NotFinite => "ERR value is NaN or Infinity",
     })?;
     let old = field(store, call)?;
-    let new = add_decimals(old.as_deref().unwrap_or(b"0"), by).map_err(|error| match error {
+    let sum = call.add_floats(old.as_deref().unwrap_or(b"0"), by)?;
+    let new = sum.map_err(|error| match error {
         FloatError::NotANumber => "ERR hash value is not a float",
         FloatError::NotFinite => "ERR increment would produce NaN or Infinity",
     })?;

@@ -8,6 +8,7 @@ use super::call::{Call, Outcome, SYNTAX, integer, is};
 use super::scans::HASHES_PER_CURSOR;
 use crate::data::collection::{Kind, hash};
 use crate::data::database::Database;
+use crate::data::packed::SHORT_ITEM_BYTES;
 use crate::data::page::Value;
 use crate::data::view::{Member, View};
 use crate::formats::reply::Token;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 const SCAN_ELEMENTS_MAX: usize = 50_000;
 const SCAN_BYTES_MAX: usize = 1 << 20;
 /// As in Redis, a scan returns a collection of up to this size in one step.
-const SMALL_LEN: usize = 128;
+pub(super) const SMALL_LEN: usize = 128;
 
 pub(super) fn len(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
     call.count(store.view(call.key(), kind)?.map_or(0, |it| it.len()))
@@ -182,7 +183,7 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
     let first = cursor.ok_or("ERR invalid cursor")?.saturating_mul(HASHES_PER_CURSOR);
     // As in Redis, an absent key ends the scan even if the options are invalid.
     let Some(collection) = store.view(call.key(), kind)? else {
-        return put_step(call, 0, kind, &[]);
+        return put_step(call, 0, kind, &[], true);
     };
     let mut count = 10;
     let mut pattern = &b"*"[..];
@@ -204,7 +205,9 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
                 found.push(member);
             }
         }
-        return put_step(call, 0, kind, &found);
+        let is_compact = kind == Kind::SortedSet
+            && collection.iter().all(|it| it.name().len() <= SHORT_ITEM_BYTES);
+        return put_step(call, 0, kind, &found, is_compact);
     };
 
     let elements = tree.elements();
@@ -216,7 +219,7 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
     for (visited, element) in elements.range(start..elements.len(), false).enumerate() {
         let cursor = element.order / HASHES_PER_CURSOR;
         if cursor > last_cursor {
-            return put_step(call, cursor, kind, &found);
+            return put_step(call, cursor, kind, &found, false);
         }
         if matches(call, pattern, element.name())? {
             found.push(element.into());
@@ -229,7 +232,7 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
             last_cursor = cursor;
         }
     }
-    put_step(call, 0, kind, &found)
+    put_step(call, 0, kind, &found, false)
 }
 
 fn matches(call: &mut Call<'_>, pattern: &[u8], name: &[u8]) -> Outcome<bool> {
@@ -238,7 +241,15 @@ fn matches(call: &mut Call<'_>, pattern: &[u8], name: &[u8]) -> Outcome<bool> {
     call.spend_visit(0).map(|()| is_match)
 }
 
-fn put_step(call: &mut Call<'_>, cursor: u64, kind: Kind, found: &[Member<'_>]) -> Outcome {
+/// `is_compact` says whether Valkey would keep the collection in a listpack. If not, it prints
+/// scores with 17 digits.
+fn put_step(
+    call: &mut Call<'_>,
+    cursor: u64,
+    kind: Kind,
+    found: &[Member<'_>],
+    is_compact: bool,
+) -> Outcome {
     call.array(2);
     call.bulk(cursor.to_string().as_bytes())?;
     call.array(if kind == Kind::Set { found.len() } else { 2 * found.len() });
@@ -246,6 +257,9 @@ fn put_step(call: &mut Call<'_>, cursor: u64, kind: Kind, found: &[Member<'_>]) 
         call.bulk(element.name())?;
         match kind {
             Kind::Hash => call.bulk(element.value())?,
+            Kind::SortedSet if is_compact => {
+                call.bulk(call.format_score(element.score()).as_bytes())?
+            }
             Kind::SortedSet => call.bulk(format_double(element.score(), 17).as_bytes())?,
             _ => {}
         }

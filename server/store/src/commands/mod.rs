@@ -34,6 +34,7 @@ pub(crate) use call::{Call, Failure, Outcome, WRONG_TYPE};
 pub use table::OPERATIONS;
 
 use crate::data::database::Database;
+use crate::dialect::Dialect;
 use crate::formats::command::code::FIRST_ROW;
 use crate::formats::items::Items;
 use crate::limits::budget::{Budget, CHANGE_WORK, READ_WORK, WRITE_WORK};
@@ -45,7 +46,7 @@ use quorate_consensus::prng::Prng;
 
 /// The newest application version that this release supports. `formats/command.rs` explains when
 /// to raise it.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// Up to this many arguments need no allocation.
 const FEW_ARGUMENTS: usize = 8;
@@ -94,6 +95,14 @@ impl std::fmt::Debug for Operation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name)
     }
+}
+
+/// What a command's result depends on, apart from the command itself and the data. See [`Call`].
+#[derive(Clone, Copy)]
+pub(crate) struct Circumstances {
+    pub(crate) now_ms: u64,
+    pub(crate) dialect: Dialect,
+    pub(crate) is_in_script: bool,
 }
 
 type Read = fn(&Database, &mut Call<'_>) -> Outcome;
@@ -221,14 +230,14 @@ impl Operation {
     }
 
     /// Whether this is a blocking pop that would have to wait.
-    pub(crate) fn finds_nothing(&self, database: &Database, args: &[&[u8]]) -> bool {
+    pub(crate) fn finds_nothing(&self, database: &Database, call: &Call<'_>) -> bool {
         match self.timeout {
             None => false,
-            Some(Timeout::Block) => consumers::has_nothing_new(database, args),
+            Some(Timeout::Block) => consumers::has_nothing_new(database, call),
             Some(Timeout::First | Timeout::Last) => {
                 // A move only waits for its source.
                 let sources = if self.adds_data { 1 } else { usize::MAX };
-                let mut keys = self.keys.among(self.name, args).into_iter().take(sources);
+                let mut keys = self.keys.among(self.name, call.args).into_iter().take(sources);
                 keys.all(|key| !database.contains(key))
             }
         }
@@ -238,7 +247,7 @@ impl Operation {
     #[inline]
     pub(crate) fn call(
         &self,
-        (seed, now_ms): (u64, u64),
+        (seed, Circumstances { now_ms, dialect, is_in_script }): (u64, Circumstances),
         args: Items<'_>,
         budget: &mut Budget,
         reply: &mut BytesMut,
@@ -261,7 +270,17 @@ impl Operation {
         };
         let start = reply.len();
         let random = Prng::new(seed);
-        run(&mut Call { name: self.name, args, now_ms, random, budget, reply, start })
+        run(&mut Call {
+            name: self.name,
+            args,
+            now_ms,
+            dialect,
+            is_in_script,
+            random,
+            budget,
+            reply,
+            start,
+        })
     }
 
     const fn keys(self, keys: Keys) -> Self {

@@ -5,7 +5,7 @@
 //! and every replica must then compute the same reply and count the same amount of work. Expired
 //! keys that have not been removed yet are visited but never returned.
 
-use super::call::{Call, Outcome, SYNTAX, integer, is};
+use super::call::{Call, Outcome, SYNTAX, integer, is, quote};
 use crate::data::collection::Kind;
 use crate::data::database::Database;
 use crate::data::page::Entry;
@@ -93,6 +93,12 @@ pub(super) fn keys(store: &Database, call: &mut Call<'_>) -> Outcome {
 /// exactly once, even if the scan continues on another replica.
 pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
     let options = Options::parse(call.args)?;
+    if let Some(name) = options.kind
+        && call.dialect.is_valkey()
+        && !Kind::ALL.into_iter().any(|kind| options.wants(kind))
+    {
+        return Err(format!("ERR unknown type name '{}'", quote(name)).into());
+    }
     call.spend(SEEK_WORK)?;
 
     // A cursor beyond the last hash saturates, and so ends the scan.

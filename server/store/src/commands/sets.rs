@@ -1,13 +1,14 @@
 //! Commands that are specific to sets. Those shared with other types, such as `SREM`, are in
 //! `members.rs`. Unions, intersections and differences are in `algebra.rs`.
 //!
-//! A set is stored as members with empty values, sorted by hash. The order is the same on all
-//! replicas and the random seed is in the log, so `SPOP` removes the same members everywhere.
+//! A set is stored as members with empty values. Their order is the same on all replicas and the
+//! random seed is in the log, so `SPOP` removes the same members everywhere.
 
 use super::call::{Call, NOT_POSITIVE, Outcome, SYNTAX, at_least};
 use super::members::sample;
 use crate::data::collection::Kind::Set;
 use crate::data::database::Database;
+use crate::data::view::View;
 use crate::formats::reply::Token;
 use crate::store::Store;
 
@@ -68,9 +69,17 @@ pub(super) fn pop(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     }
     let mut popped = ranks.iter().filter_map(|rank| set.get(*rank));
     popped.try_for_each(|member| call.bulk(member.name()))?;
+    // A packed set may become a tree halfway, which changes its ranks.
+    let names = matches!(set, View::Packed(_)).then(|| {
+        let members = ranks.iter().rev().filter_map(|rank| set.get(*rank));
+        members.map(|member| member.name().to_vec()).collect::<Vec<_>>()
+    });
     store.edit(call.key(), Set, "spop", call.budget, |set| {
-        // Removing from the back keeps the remaining ranks valid.
-        ranks.iter().rev().for_each(|rank| set.remove_at(*rank));
+        match names {
+            Some(names) => names.iter().for_each(|name| _ = set.remove(name)),
+            // Removing from the back keeps the remaining ranks valid.
+            None => ranks.iter().rev().for_each(|rank| set.remove_at(*rank)),
+        }
         !ranks.is_empty()
     })
 }

@@ -91,11 +91,17 @@ fn ordered<'a>(
     let tree = View::Tree(collection);
     let count = options.count.unwrap_or(usize::MAX);
     // A pattern without a star, such as `BY nosort`, keeps the order of the collection. As in
-    // Redis, a set is still sorted by its bytes if the result is stored.
+    // Redis, a set is still sorted by its bytes if the result is stored or goes to a script.
     let is_constant = options.by.is_some_and(|pattern| !pattern.contains(&b'*'));
-    if is_constant && (collection.kind != Kind::Set || options.store.is_none()) {
+    let is_set = collection.kind == Kind::Set;
+    let sorts_sets = options.store.is_some() || call.is_in_script && call.dialect.is_valkey();
+    if is_constant && !(is_set && sorts_sets) {
         call.spend_changes(tree.len().min(options.offset.saturating_add(count)) / 8)?;
-        let elements = tree.range(0..tree.len(), options.is_reversed);
+        let elements: Box<dyn Iterator<Item = _>> = match is_set && call.dialect.is_valkey() {
+            // Valkey ignores `DESC` here.
+            true => Box::new(collection.members()),
+            false => Box::new(tree.range(0..tree.len(), options.is_reversed)),
+        };
         return Ok(elements.skip(options.offset).take(count).map(Member::into_name).collect());
     }
 
@@ -112,8 +118,9 @@ fn ordered<'a>(
         if options.is_alphabetic || is_constant {
             keyed.push((0, weight, name));
         } else {
-            let score =
-                weight.filter(|it| !it.is_empty()).map_or(Some(0.0), |it| parse_double(&it));
+            // Redis 7.0 takes an empty string for 0.
+            let weight = weight.filter(|it| !it.is_empty() || call.dialect.is_valkey());
+            let score = weight.map_or(Some(0.0), |it| parse_double(&it));
             let score = score.ok_or("ERR One or more scores can't be converted into double")?;
             keyed.push((score_order(score), None, name));
         }

@@ -5,11 +5,12 @@
 //! result, counting a range or skipping the `LIMIT` offset doesn't have to visit any members.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is, ranks};
-use super::members::{self, Trim};
+use super::members::{self, SMALL_LEN, Trim};
 use crate::data::collection::Kind::SortedSet;
 use crate::data::collection::{Collection, score_order};
 use crate::data::database::Database;
-use crate::data::view::View;
+use crate::data::view::{Member, View};
+use crate::dialect::Dialect;
 use crate::formats::reply::Token;
 use crate::number::parse_double;
 use crate::store::Store;
@@ -56,8 +57,7 @@ impl<'a> Cut<'a> {
         match self {
             Cut::Score(order) => members.rank(order, b""),
             // Names are only sorted among members with equal scores. If the scores differ, Redis
-            // leaves the result unspecified. Ours must not depend on the tree's shape, so we use
-            // the lowest score.
+            // leaves the result unspecified. Application version 1 then uses the lowest score.
             Cut::Name(name, is_after) => {
                 let order = members.get(0).map_or(0, |first| score_order(first.score()));
                 let rank = members.rank(order, name);
@@ -66,6 +66,53 @@ impl<'a> Cut<'a> {
             }
         }
     }
+}
+
+impl Cut<'_> {
+    /// Whether this lexicographic bound comes after `name`.
+    fn is_after(self, name: &[u8]) -> bool {
+        match self {
+            Cut::Score(order) => order > 0,
+            Cut::Name(bound, is_after) => name < bound || is_after && name == bound,
+        }
+    }
+}
+
+/// The ranks of a lexicographic range in a set whose scores differ, as Valkey finds them.
+fn ranks_ignoring_scores(
+    set: View<'_>,
+    [min, max]: [Cut<'_>; 2],
+    is_reversed: bool,
+) -> Range<usize> {
+    let len = set.len();
+    let is_before = |cut: Cut<'_>, rank| set.get(rank).is_some_and(|it| cut.is_after(it.name()));
+    if is_before(min, len - 1) || !is_before(max, 0) {
+        return 0..0;
+    }
+
+    // In a small set, Valkey skips to the first bound, and stops at the other.
+    if len <= SMALL_LEN {
+        let mut members = set.range(0..len, is_reversed).peekable();
+        let (first, last) = if is_reversed { (max, min) } else { (min, max) };
+        let mut skip_to = |cut: Cut<'_>| {
+            let next = || members.next_if(|it| cut.is_after(it.name()) != is_reversed);
+            std::iter::from_fn(next).count()
+        };
+        let (skipped, count) = (skip_to(first), skip_to(last));
+        let start = if is_reversed { len - skipped - count } else { skipped };
+        return start..start + count;
+    }
+
+    // In a large one, its result is random unless a binary search finds the same.
+    let [start, end] = [min, max].map(|cut| {
+        let (mut low, mut high) = (0, len);
+        while low < high {
+            let middle = low.midpoint(high);
+            if is_before(cut, middle) { low = middle + 1 } else { high = middle }
+        }
+        low
+    });
+    start..end.max(start)
 }
 
 /// The bounds of a range.
@@ -87,9 +134,15 @@ impl<'a> Limits<'a> {
         })
     }
 
-    fn ranks(&self, set: View<'_>) -> Range<usize> {
+    fn ranks(&self, set: View<'_>, dialect: Dialect, is_reversed: bool) -> Range<usize> {
+        let score = |rank| set.get(rank).map(Member::score);
         match *self {
             Limits::Indexes(start, stop) => ranks(start, stop, set.len()),
+            Limits::Cuts(min @ Cut::Name(..), max) | Limits::Cuts(min, max @ Cut::Name(..))
+                if dialect.is_valkey() && score(0) != score(set.len() - 1) =>
+            {
+                ranks_ignoring_scores(set, [min, max], is_reversed)
+            }
             Limits::Cuts(min, max) => {
                 let start = min.rank(set);
                 start..max.rank(set).max(start)
@@ -145,8 +198,8 @@ impl<'a> Query<'a> {
         Ok(Self { limits, is_reversed, with_scores, offset, count })
     }
 
-    fn ranks(&self, set: View<'_>) -> Range<usize> {
-        let all = self.limits.ranks(set);
+    fn ranks(&self, set: View<'_>, dialect: Dialect) -> Range<usize> {
+        let all = self.limits.ranks(set, dialect, self.is_reversed);
         // A negative number is treated as all members. As in Redis, a negative offset therefore
         // skips everything.
         let at_most = |number: i64, max: usize| usize::try_from(number).unwrap_or(max).min(max);
@@ -162,7 +215,7 @@ pub(super) fn range(store: &Database, call: &mut Call<'_>, form: Option<(By, boo
     let Some(set) = store.view(call.key(), SortedSet)? else {
         return call.finish(Token::Array(0));
     };
-    let ranks = query.ranks(set);
+    let ranks = query.ranks(set, call.dialect);
     call.put(members::header(ranks.len(), query.with_scores));
     let mut members = set.range(ranks, query.is_reversed);
     members.try_for_each(|member| members::put(call, SortedSet, member, query.with_scores))
@@ -173,7 +226,7 @@ pub(super) fn store(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let query = Query::parse(&call.args[2..], None, false)?;
     let mut result = Collection::new(SortedSet);
     if let Some(set) = store.view(call.args[1], SortedSet)? {
-        let ranks = query.ranks(set);
+        let ranks = query.ranks(set, call.dialect);
         call.spend_changes(2 * ranks.len())?;
         for member in set.range(ranks, false) {
             call.spend_visit(member.bytes())?;
@@ -189,13 +242,17 @@ pub(super) fn store(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
 pub(super) fn count(store: &Database, call: &mut Call<'_>, by: By) -> Outcome {
     let limits = Limits::parse(by, call.args[1], call.args[2], false)?;
-    call.count(store.view(call.key(), SortedSet)?.map_or(0, |set| limits.ranks(set).len()))
+    call.count(
+        store
+            .view(call.key(), SortedSet)?
+            .map_or(0, |set| limits.ranks(set, call.dialect, false).len()),
+    )
 }
 
 pub(super) fn remove(store: &mut Store, call: &mut Call<'_>, by: By) -> Outcome {
     let limits = Limits::parse(by, call.args[1], call.args[2], false)?;
     let Some(set) = store.view(call.key(), SortedSet)? else { return call.count(0) };
-    let ranks = limits.ranks(set);
+    let ranks = limits.ranks(set, call.dialect, false);
     let count = ranks.len();
     if count > 0 {
         let trim = Trim::removing(ranks, set.len());

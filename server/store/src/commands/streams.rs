@@ -330,6 +330,9 @@ pub(super) fn set_id(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     }
 
     let stream = store.collection(call.key(), Stream)?.ok_or("ERR no such key")?;
+    if id < stream.deleted_id && call.dialect.is_valkey() {
+        return too_small("smaller than current max_deleted_entry_id");
+    }
     if ranks(&stream, (0, 0), id).len() < stream.len() {
         return too_small("smaller than the target stream top item");
     }

@@ -12,7 +12,7 @@ use crate::data::database::Database;
 use crate::data::page::NewValue;
 use crate::formats::reply::Token;
 use crate::limits::budget::FLOAT_WORK;
-use crate::number::{FloatError, add_decimals, parse_integer};
+use crate::number::{FloatError, parse_integer};
 use crate::store::Store;
 use std::io::Write as _;
 
@@ -298,7 +298,7 @@ pub(super) fn decrement_by(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 pub(super) fn increment_float(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     call.spend(FLOAT_WORK)?;
     let key = call.key();
-    let sum = add_decimals(store.string(key)?.unwrap_or(b"0"), call.args[1]);
+    let sum = call.add_floats(store.string(key)?.unwrap_or(b"0"), call.args[1])?;
     let text = sum.map_err(|error| match error {
         FloatError::NotANumber => "ERR value is not a valid float",
         FloatError::NotFinite => "ERR increment would produce NaN or Infinity",

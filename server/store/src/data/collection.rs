@@ -19,7 +19,9 @@
 //! and `Editor`, which work on both.
 
 use crate::data::block::Block;
+use crate::data::order::Order;
 use crate::data::tree::{Element, Tree};
+use crate::data::view::{Member, View};
 use crate::formats::frame::{frames, put_bytes};
 use bytes::BytesMut;
 use siphasher::sip::SipHasher13;
@@ -91,6 +93,8 @@ pub struct Collection {
     pub(crate) deleted_id: StreamId,
     /// The number of entries that a stream has ever had.
     pub(crate) added: u64,
+    /// The order of a small hash or set that is about to be packed. A stored tree has none.
+    pub(crate) order: Option<Box<Order>>,
 }
 
 impl PartialEq for Collection {
@@ -117,7 +121,23 @@ impl Collection {
             last_id: (0, 0),
             deleted_id: (0, 0),
             added: 0,
+            order: None,
         }
+    }
+
+    /// Like [`Collection::new`], but remembers Valkey's order while the collection is small.
+    pub(crate) fn ordered(kind: Kind) -> Self {
+        Self { order: Order::of(kind), ..Self::new(kind) }
+    }
+
+    /// The elements of anything but a stream, in the order in which clients see them.
+    pub(crate) fn members(&self) -> impl Iterator<Item = Member<'_>> {
+        let names = self.order.iter().flat_map(|order| order.names());
+        let unordered = self.order.is_none().then(|| View::Tree(self).iter());
+        // The order still lists the elements that were removed.
+        names
+            .filter_map(|name| self.find(name).map(Member::from))
+            .chain(unordered.into_iter().flatten())
     }
 
     /// A stream's metadata counters.
@@ -246,6 +266,8 @@ impl Collection {
         let found = self.elements.search(order, name);
         if let Ok(rank) = found {
             self.remove_at(rank);
+        } else {
+            self.order.take_if(|order| !order.insert(name));
         }
         self.insert_at(found.unwrap_or_else(|rank| rank), Element::new(order, name, value));
         found.is_err()

@@ -10,6 +10,7 @@ use crate::data::packed::{self, ITEM_BYTES_MAX, Packed};
 use crate::data::page::Value;
 use crate::data::tree::Element;
 use crate::data::view::View;
+use crate::dialect::Dialect;
 use crate::limits::budget::{CHANGE_WORK, PACK_WORK, PACKED_BYTES_PER_WORK};
 use std::ops::Range;
 
@@ -41,18 +42,21 @@ pub(crate) struct Edit {
 /// Applies one command's changes to a collection. Ranks mean the same as in [`View`].
 pub(crate) struct Editor<'a> {
     state: State<'a>,
+    /// Whether a packed hash or set has Valkey's order, instead of that of its tree.
+    keeps_order: bool,
     copies: usize,
     /// The work spent on copies and conversions.
     work: u64,
 }
 
 impl<'a> Editor<'a> {
-    pub(crate) fn of_packed(packed: Packed<'a>) -> Self {
-        Self { state: State::Unchanged(packed), copies: 0, work: 0 }
+    pub(crate) fn of_packed(packed: Packed<'a>, dialect: Dialect) -> Self {
+        let keeps_order = dialect.is_valkey() && matches!(packed.kind, Kind::Hash | Kind::Set);
+        Self { state: State::Unchanged(packed), keeps_order, copies: 0, work: 0 }
     }
 
     pub(crate) fn of_tree(tree: &'a mut Collection) -> Self {
-        Self { state: State::Stored(tree), copies: 0, work: 0 }
+        Self { state: State::Stored(tree), keeps_order: false, copies: 0, work: 0 }
     }
 
     /// Runs `change`, which returns whether the key counts as modified. It must return `true` if
@@ -83,7 +87,8 @@ impl<'a> Editor<'a> {
     /// The collection as a tree. Unpacks it if necessary.
     pub(crate) fn tree(&mut self) -> &mut Collection {
         if let View::Packed(packed) = self.view() {
-            let tree = packed.unpack();
+            let mut tree = packed.unpack();
+            tree.order.take_if(|_| !self.keeps_order);
             self.work += tree.len() as u64 * CHANGE_WORK;
             self.state = State::Unpacked(tree);
         }
@@ -118,7 +123,10 @@ impl<'a> Editor<'a> {
             return self.tree().put(name, value);
         };
         let insert = |packed: Packed<'_>| {
-            let rank = packed.rank(packed::order_of(packed.kind, name, value), name);
+            let rank = match self.keeps_order {
+                true => packed.next_rank(name),
+                false => packed.rank(packed::order_of(packed.kind, name, value), name),
+            };
             packed.splice(rank..rank, Some([name, value]))
         };
         let old_rank = packed.position(name);

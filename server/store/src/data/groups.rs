@@ -141,6 +141,11 @@ impl Collection {
         self.record(group.base + CONSUMER, name).is_some()
     }
 
+    /// When a consumer last read or claimed.
+    pub(crate) fn seen_ms(&self, group: Group, name: &[u8]) -> Option<u64> {
+        self.record(group.base + CONSUMER, name).map(|record| decode::<1>(record.value())[0])
+    }
+
     /// Returns the number of consumers, and an iterator over their names and the time each last
     /// read or claimed, sorted by name.
     pub(crate) fn consumers(&self, group: Group) -> (usize, impl Iterator<Item = (&[u8], u64)>) {

@@ -6,6 +6,7 @@ pub(crate) mod database;
 pub(crate) mod deadlines;
 pub(crate) mod editor;
 pub(crate) mod groups;
+pub(crate) mod order;
 pub(crate) mod packed;
 pub(crate) mod page;
 pub(crate) mod table;

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! An element of a list or set is one item. An element of a hash or sorted set is two: the name,
-//! then the value or score. Sorted sets are ordered by score, and hashes and sets by the hash of
-//! the name, as their trees are. All numbers are little endian.
+//! then the value or score. Sorted sets are ordered by score, and hashes and sets as in Valkey (see
+//! `order.rs`), or by the hash of the name in application version 1. All numbers are little endian.
 //!
 //! | header | item | payload |
 //! | --- | --- | --- |
@@ -19,8 +19,9 @@
 //! compare items without decoding them.
 
 use crate::data::collection::{Collection, Kind, decode_score, hash, score_order};
+use crate::data::order::Order;
 use crate::data::tree::Element;
-use crate::data::view::{Member, Text, View};
+use crate::data::view::{Member, Text};
 use crate::number::parse_integer;
 use std::ops::Range;
 
@@ -30,8 +31,8 @@ const SMALL_BYTES: usize = 8 << 10;
 const SMALL_LEN: usize = 128;
 /// If no item is longer than `SHORT_ITEM_BYTES`, a hash or set also stays packed with up to this
 /// many elements, and a sorted set with up to `SMALL_LEN`.
-const SHORT_ITEMS_LEN: usize = 512;
-const SHORT_ITEM_BYTES: usize = 64;
+pub(crate) const SHORT_ITEMS_LEN: usize = 512;
+pub(crate) const SHORT_ITEM_BYTES: usize = 64;
 
 /// The most elements that any packed collection can have. The worst case is a list of items without
 /// payloads.
@@ -148,11 +149,6 @@ impl<'a> Packed<'a> {
         if name.len() > ITEM_BYTES_MAX {
             return None;
         }
-        // A binary search hashes a name at each step, so it pays off only for many elements.
-        if self.len > SMALL_LEN && self.kind != Kind::SortedSet {
-            let rank = self.rank(hash(name), name);
-            return self.get(rank).filter(|it| it.name() == name).map(|_| rank);
-        }
         let (header, payload) = encode_text(name);
         match width(self.kind) {
             1 => self.scan::<1>(header, &payload),
@@ -175,6 +171,24 @@ impl<'a> Packed<'a> {
                 && self.payloads[start] == *first
                 && self.payloads[start..end] == *payload
         })
+    }
+
+    /// The rank that Valkey gives to a new field of a hash or member of a set.
+    pub(crate) fn next_rank(mut self, name: &[u8]) -> usize {
+        let Some(new) = parse_integer(name).filter(|_| self.kind == Kind::Set) else {
+            return self.len;
+        };
+        let (mut rank, mut previous) = (0, None);
+        while let Some(item) = self.pop_item(false) {
+            let number = decode_integer(item);
+            if number <= previous {
+                // These are not ascending integers.
+                return self.len;
+            }
+            rank += usize::from(number < Some(new));
+            previous = number;
+        }
+        rank
     }
 
     /// The number of elements before this name and order (its hash, or its `score_order`).
@@ -221,16 +235,20 @@ impl<'a> Packed<'a> {
         [&prefix, headers[0], headers[1], self.payloads, other.payloads].concat()
     }
 
-    /// Builds the tree.
+    /// Builds the tree, which remembers the order.
     pub(crate) fn unpack(mut self) -> Collection {
         let mut collection = Collection::new(self.kind);
+        let mut order = Order::of(self.kind);
         while let Some(member) = self.pop(false) {
             if self.kind == Kind::List {
                 collection.insert_at(collection.len(), Element::new(0, member.name(), b""));
-            } else {
-                collection.put(member.name(), member.value());
+            } else if collection.put(member.name(), member.value())
+                && let Some(order) = &mut order
+            {
+                order.push(member.name());
             }
         }
+        collection.order = order;
         collection
     }
 }
@@ -244,7 +262,7 @@ pub(crate) fn pack(collection: &Collection) -> Option<Vec<u8>> {
     let mut headers = Vec::with_capacity(len * width(kind));
     let mut payloads = Vec::new();
     let mut longest = 0;
-    for element in View::Tree(collection).iter() {
+    for element in collection.members() {
         if element.bytes() > ITEM_BYTES_MAX {
             return None;
         }

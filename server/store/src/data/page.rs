@@ -136,10 +136,13 @@ pub(crate) enum Value {
 
 /// Packs the collection if it is small enough.
 impl From<Collection> for Value {
-    fn from(collection: Collection) -> Self {
+    fn from(mut collection: Collection) -> Self {
         match pack(&collection) {
             Some(bytes) => Value::Packed(bytes.into()),
-            None => Value::Collection(Arc::new(collection)),
+            None => {
+                collection.order = None;
+                Value::Collection(Arc::new(collection))
+            }
         }
     }
 }

@@ -94,7 +94,8 @@ impl<'a> From<&'a Element> for Member<'a> {
     }
 }
 
-/// A borrowed collection. Ranks are the same in both encodings; a sorted set is ranked by score.
+/// A borrowed collection. A sorted set is ranked by score. The ranks in a hash or set depend on
+/// its encoding.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum View<'a> {
     Packed(Packed<'a>),

@@ -20,7 +20,8 @@
 //!
 //! To add a command, give it a new code and a version that has not been released yet, and raise
 //! [`VERSION`](crate::VERSION) to that. Do the same when you make an existing command accept or do
-//! more than before. `fixtures/commands.txt` pins all codes and encodings.
+//! more than before, and keep its old behaviour for the older versions (see `dialect.rs`).
+//! `fixtures/commands.txt` pins all codes and encodings.
 
 use super::frame::{
     put_bytes, put_framed_at_least, put_varint, take_byte, take_bytes, take_varint,

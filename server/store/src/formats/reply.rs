@@ -25,6 +25,9 @@ const GROUPS: u8 = 13;
 const GROUP: u8 = 14;
 const HARD_LIMIT: u8 = 15;
 const POSTPONED: u8 = 16;
+const BOOLEAN: u8 = 17;
+const BIG_NUMBER: u8 = 18;
+const VERBATIM: u8 = 19;
 
 /// One token of a reply: a tag byte and its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +69,13 @@ pub enum Token<'a> {
     /// This command and the later ones in its request were not executed, and must be resubmitted.
     /// Clients never see this token.
     Postponed,
+    /// A boolean. This token and the next two only occur in a script's reply, and not in the log of
+    /// application version 1.
+    Boolean(bool),
+    /// An integer of any size as text.
+    BigNumber(&'a [u8]),
+    /// A format of three letters, a colon, and a text.
+    Verbatim(&'a [u8]),
 }
 
 impl<'a> Token<'a> {
@@ -92,6 +102,21 @@ impl<'a> Token<'a> {
             Token::Groups(length) => put_header(out, GROUPS, length),
             Token::Group => out.put_u8(GROUP),
             Token::NilArray => out.put_u8(NIL_ARRAY),
+            Token::Boolean(flag) => out.put_slice(&[BOOLEAN, flag.into()]),
+            Token::BigNumber(text) => put_tagged(out, BIG_NUMBER, text),
+            Token::Verbatim(text) => put_tagged(out, VERBATIM, text),
+        }
+    }
+
+    /// Replaces a type that only RESP3 has with the one that a RESP2 client gets, unless it is a
+    /// header or a floating-point number.
+    #[must_use]
+    pub fn simplified(self) -> Self {
+        match self {
+            Token::Boolean(flag) => Token::Int(flag.into()),
+            Token::BigNumber(text) => Token::Bulk(text),
+            Token::Verbatim(text) => Token::Bulk(text.get("txt:".len()..).unwrap_or_default()),
+            other => other,
         }
     }
 
@@ -116,6 +141,9 @@ impl<'a> Token<'a> {
             GROUP => Token::Group,
             HARD_LIMIT => Token::HardLimit(take_bytes(input)?),
             POSTPONED => Token::Postponed,
+            BOOLEAN => Token::Boolean(take_byte(input)? != 0),
+            BIG_NUMBER => Token::BigNumber(take_bytes(input)?),
+            VERBATIM => Token::Verbatim(take_bytes(input)?),
             _ => return None,
         })
     }

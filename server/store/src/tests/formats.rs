@@ -178,6 +178,7 @@ fn rare_replies_have_the_recorded_format() {
 #[test]
 fn state_other_than_keys_and_values_has_the_recorded_image() {
     let mut store = Store::default();
+    store.set_version(1);
     for command in [
         "xadd stream 11-12 field value",
         "xsetid stream 13-14 entriesadded 15 maxdeletedid 6-7",
@@ -213,12 +214,14 @@ fn state_other_than_keys_and_values_has_the_recorded_image() {
 fn commands_with_wrong_arguments_have_the_recorded_replies() {
     let commands = include_str!("../../../../tests/formats/0.1/commands.txt");
     let mut store = Store::default();
+    store.set_version(1);
     let digests = commands.lines().map(|line| {
         let words: Vec<&str> = line.split(' ').collect();
         let mut replies = String::new();
         // The front end executes the others.
         if OPERATIONS.iter().any(|it| it.name == words[0]) {
             let mut copy = restored(&store);
+            copy.set_version(1);
             for at in 1..words.len() {
                 for wrong in ["-1", "0", "9223372036854775807", "plain", "hash"] {
                     let mut words = words.clone();

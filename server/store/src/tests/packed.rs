@@ -35,7 +35,8 @@ fn collections_within_the_redis_thresholds_are_compact_however_they_were_built()
             run(&mut store, &format!("{name} s{}", repeat(&element, number..number + 1)));
         }
         run(&mut store, store_command);
-        let payload = rdb::dump(b"", store.entry(b"k").unwrap().unpacked().as_deref());
+        let payload =
+            rdb::dump(b"", store.entry(b"k").unwrap().unpacked().as_deref(), store.dialect);
         let args: OwnedArgs = [&b"r"[..], b"0", &payload].into_iter().collect();
         let operation = OPERATIONS.iter().find(|it| it.name == "restore").unwrap();
         run(&mut store, &Command::Call { operation, seed: 1, args: Items::Args(args.args()) });
@@ -68,6 +69,9 @@ fn packed_collections_reply_as_trees_do() {
     let mut random = Prng::new(1);
     for (steps, length_max) in [(5_000, 60), (2_000, 300), (1_000, 9_000)] {
         let [mut packed, mut trees] = [Store::default(), Store::default()];
+        // In later versions, a packed hash or set has its own order.
+        packed.set_version(1);
+        trees.set_version(1);
         for _ in 0..steps {
             let template = pick(&mut random, COMMANDS, ';');
             let expand = |letter| match (letter, random.below(5)) {
@@ -83,7 +87,9 @@ fn packed_collections_reply_as_trees_do() {
 
             for entry in trees.table.clone().entries() {
                 assert_eq!(packed.version(entry.key), Some(entry.version), "{command}");
-                let tree = Value::Collection(Arc::new(entry.unpacked().unwrap().into_owned()));
+                let mut tree = entry.unpacked().unwrap().into_owned();
+                tree.order = None;
+                let tree = Value::Collection(Arc::new(tree));
                 trees.insert(entry.key, NewValue::Moved(tree), 0, entry.version);
             }
         }

@@ -11,6 +11,7 @@ use crate::data::collection::{Collection, Kind, StreamId, id_of, stream_entry};
 use crate::data::groups::Pending;
 use crate::data::page::Value;
 use crate::data::tree::Element;
+use crate::dialect::Dialect;
 use crate::limits::budget::CHANGE_WORK;
 use crate::number::{parse_double, parse_integer};
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ pub(super) struct Decoder<R> {
     pub(super) input: R,
     /// The RDB version of the input.
     pub(super) version: u16,
+    pub(super) dialect: Dialect,
     /// The remaining work budget for decoding.
     pub(super) work: u64,
     /// How many more bytes the decoded values may use.
@@ -250,9 +252,13 @@ impl<R: Read> Decoder<R> {
         }
     }
 
+    fn collection(&self, kind: Kind) -> Collection {
+        if self.dialect.is_valkey() { Collection::ordered(kind) } else { Collection::new(kind) }
+    }
+
     /// Reads a collection that is stored as a count followed by strings.
     fn plain(&mut self, kind: Kind, tag: u8) -> Result<Collection> {
-        let mut collection = Collection::new(kind);
+        let mut collection = self.collection(kind);
         for _ in 0..self.length()? {
             let name = self.string()?;
             let value = if kind == Kind::Hash { self.string()? } else { Vec::new() };
@@ -272,7 +278,7 @@ impl<R: Read> Decoder<R> {
 
     /// Reads a collection that is stored as one compact list.
     fn compact(&mut self, kind: Kind, open: Open) -> Result<Collection> {
-        let mut collection = Collection::new(kind);
+        let mut collection = self.collection(kind);
         self.extend(&mut collection, open).map(|()| collection)
     }
 

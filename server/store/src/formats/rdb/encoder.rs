@@ -6,8 +6,9 @@
 
 use super::compact::{self, Listpack};
 use super::{Reader, tag};
-use crate::data::collection::{Collection, Kind, StreamId, fields_of, id_of, score_of};
+use crate::data::collection::{Collection, Kind, StreamId, fields_of, id_of};
 use crate::data::groups::Group;
+use crate::data::view::Member;
 use std::io::{Result, Write};
 
 /// The number of stream entries per listpack. Even ten maximum-size entries stay below the listpack
@@ -67,11 +68,16 @@ impl<W: Write> Encoder<W> {
         }
 
         self.length(collection.len() as u64)?;
-        for element in collection.iter() {
+        // A sorted set is written in the order of its names' hashes.
+        let members: Box<dyn Iterator<Item = Member<'_>>> = match collection.kind {
+            Kind::SortedSet => Box::new(collection.elements().iter().map(Member::from)),
+            _ => Box::new(collection.members()),
+        };
+        for element in members {
             self.string(element.name())?;
             match collection.kind {
                 Kind::Hash => self.string(element.value())?,
-                Kind::SortedSet => self.0.write_all(&score_of(&element).to_le_bytes())?,
+                Kind::SortedSet => self.0.write_all(&element.score().to_le_bytes())?,
                 _ => {}
             }
         }

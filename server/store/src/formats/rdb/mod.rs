@@ -12,6 +12,7 @@ mod encoder;
 use crate::data::collection::Collection;
 use crate::data::database::DATABASES;
 use crate::data::page::{NewValue, Value};
+use crate::dialect::Dialect;
 use crate::limits::budget::{Budget, Limits};
 use crate::store::Store;
 use crc_fast::{CrcAlgorithm, Digest};
@@ -202,8 +203,14 @@ pub fn import(
 ) -> Result<Imported, Error> {
     let input = Checked { inner: input, digest: Digest::new(CRC) };
     let bytes_max = string_bytes_max(limits);
-    let mut decoder =
-        Decoder { input, version: 0, work: u64::MAX, headroom: memory_max, bytes_max };
+    let mut decoder = Decoder {
+        input,
+        version: 0,
+        dialect: Dialect::Valkey,
+        work: u64::MAX,
+        headroom: memory_max,
+        bytes_max,
+    };
     decoder.version = version(&decoder.array::<HEADER_BYTES>()?)
         .ok_or(Error::Corrupt("it does not start with an RDB header"))?;
 
@@ -365,8 +372,14 @@ fn needs_reader(key: &[u8]) -> io::Error {
 /// # Errors
 /// Fails for any other file.
 pub fn label(input: impl Read) -> io::Result<String> {
-    let mut decoder =
-        Decoder { input, version: 0, work: u64::MAX, headroom: 0, bytes_max: LABEL_BYTES_MAX };
+    let mut decoder = Decoder {
+        input,
+        version: 0,
+        dialect: Dialect::Valkey,
+        work: u64::MAX,
+        headroom: 0,
+        bytes_max: LABEL_BYTES_MAX,
+    };
     let mut read = || -> Result<_, Error> {
         let is_labelled = version(&decoder.array::<HEADER_BYTES>()?).is_some()
             && decoder.byte()? == tag::AUXILIARY
@@ -381,18 +394,26 @@ pub fn label(input: impl Read) -> io::Result<String> {
 }
 
 /// Builds the `DUMP` payload for `collection`, or for `string` if there is no collection.
-pub(crate) fn dump(string: &[u8], collection: Option<&Collection>) -> Vec<u8> {
+pub(crate) fn dump(string: &[u8], collection: Option<&Collection>, dialect: Dialect) -> Vec<u8> {
+    // Redis rejects Valkey's version, so it never crashes on an encoding that isn't its own.
+    let (reader, version) =
+        match dialect.is_valkey() && !collection.is_none_or(encoder::is_portable) {
+            true => (Reader::Valkey9, VALKEY_VERSION),
+            false => (Reader::Redis7, VERSION),
+        };
     let mut payload = Vec::new();
-    Encoder(&mut payload, Reader::Redis7)
-        .record(None, string, collection)
-        .expect("writing to memory");
-    payload.extend(VERSION.to_le_bytes());
+    Encoder(&mut payload, reader).record(None, string, collection).expect("writing to memory");
+    payload.extend(version.to_le_bytes());
     payload.extend(crc_fast::checksum(CRC, &payload).to_le_bytes());
     payload
 }
 
 /// Decodes a `DUMP` payload, charging its work and headroom to `budget`.
-pub(crate) fn load(payload: &[u8], limits: Limits, budget: &mut Budget) -> Result<Value, Error> {
+pub(crate) fn load(
+    payload: &[u8],
+    (limits, dialect): (Limits, Dialect),
+    budget: &mut Budget,
+) -> Result<Value, Error> {
     let (checked, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
     let (input, version) = checked.split_last_chunk().ok_or(Error::Checksum)?;
     if crc_fast::checksum(CRC, checked) != u64::from_le_bytes(*checksum) {
@@ -402,6 +423,7 @@ pub(crate) fn load(payload: &[u8], limits: Limits, budget: &mut Budget) -> Resul
     let mut decoder = Decoder {
         input,
         version: u16::from_le_bytes(*version),
+        dialect,
         work: budget.work,
         headroom: budget.headroom.bytes,
         bytes_max: string_bytes_max(limits),
