@@ -32,6 +32,7 @@
 //! the leader instead.
 
 use super::expiry::{Expiry, Moment};
+use super::window::{command_window, window_bytes};
 use crate::client::commands::HEADROOM_BYTES;
 use crate::client::local_client::Callers;
 use crate::client::outcome::{Failure, Reason};
@@ -46,11 +47,6 @@ use quorate_consensus::session::{EPOCH_IDLE_MS, SessionTable};
 use quorate_consensus::{Nanos, ReplyPayload};
 use std::collections::VecDeque;
 
-/// Maximum size of the commands in flight.
-const BYTES_MAX: usize = 32 << 20;
-/// A fixed cost added to each command's length, since a short command may take as long as a long
-/// one.
-const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// Time without progress before the first probe.
 const PROBE_AFTER: Nanos = Nanos::from_millis(250);
 /// The timeout for one copy of a relayed command, as long as the cluster is fast.
@@ -61,19 +57,6 @@ const PROBE_BYTES_MAX: usize = 10 << 10;
 const IN_PLACE_BYTES_MIN: usize = 256;
 /// Copying this much takes about as long as another slot does.
 const SLOT_COST_BYTES: usize = 32 << 10;
-
-/// Creates a flow control window for client commands. It only admits as much as can be answered
-/// within a fifth of the request timeout, so that an overloaded cluster does not work for callers
-/// that have already given up.
-pub(crate) fn command_window(request_timeout: Nanos) -> FlowWindow {
-    let bytes = 16 * COMMAND_OVERHEAD_BYTES..=BYTES_MAX;
-    FlowWindow::new(64 * COMMAND_OVERHEAD_BYTES, bytes, Nanos(request_timeout.0 / 5))
-}
-
-/// How much of such a window `count` commands with a total of `length` bytes use.
-pub(crate) fn window_bytes(count: u32, length: usize) -> usize {
-    length + count as usize * COMMAND_OVERHEAD_BYTES
-}
 
 /// Whether we believe that the sent commands will arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

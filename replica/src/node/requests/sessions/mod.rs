@@ -17,6 +17,7 @@ pub(crate) mod fixtures;
 mod local;
 mod outcome;
 mod proxy;
+mod window;
 
 pub(crate) use attendance::Attendance;
 pub(crate) use expiry::{Expiry, Moment};

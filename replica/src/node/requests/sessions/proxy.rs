@@ -6,7 +6,7 @@
 //! a client gets no reply, it retries with the same sequence numbers, here or on another replica.
 
 use super::expiry::Expiry;
-use super::local::{command_window, window_bytes};
+use super::window::{command_window, window_bytes};
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::Terms;
