@@ -96,7 +96,7 @@ impl From<Failure> for Error {
                 NoCluster | NotInitialized(_) => Code::QUORATE_NO_CLUSTER,
                 LeadershipEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
                 QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
-                LogFailed | StateMachineFailed | Diverged => Code::QUORATE_REPLICA_FAILED,
+                LogFailed | Retired | StateMachineFailed | Diverged => Code::QUORATE_REPLICA_FAILED,
                 NotDiverged => Code::QUORATE_INVALID,
                 Stopped => Code::QUORATE_STOPPED,
                 Members(_) | NotMember(_) | AlreadyVoter(_) | VoterAbsent(_) => {

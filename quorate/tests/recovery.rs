@@ -2,7 +2,7 @@
 
 use quorate::repair::Recovery;
 use quorate::status::Problem;
-use quorate::{BytesMut, Consistency, Context, Failure, Replica, StateMachine};
+use quorate::{BytesMut, Consistency, Context, Failure, Reason, Replica, StateMachine};
 use quorate_rig::{loopback_addresses, until};
 use std::path::PathBuf;
 
@@ -69,8 +69,8 @@ fn read(replica: &Replica, consistency: Consistency) -> Result<quorate::Bytes, F
 fn assert_retires(replica: &Replica) {
     until("it retires", || matches!(replica.status().problem, Some(Problem::Retired { .. })));
     assert!(!replica.status().votes);
-    assert!(matches!(replica.handle().propose(b"late").wait(), Err(Failure::Rejected(_))));
-    assert!(matches!(read(replica, Consistency::Stale), Err(Failure::Rejected(_))));
+    assert_eq!(replica.handle().propose(b"late").wait(), Err(Failure::Rejected(Reason::Retired)));
+    assert_eq!(read(replica, Consistency::Stale), Err(Failure::Rejected(Reason::Retired)));
 }
 
 #[test]

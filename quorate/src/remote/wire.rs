@@ -294,7 +294,7 @@ fn take_node(body: &mut Bytes) -> Option<NodeId> {
 }
 
 /// Reasons that are encoded by their position in this table. All others are sent as text.
-const REASONS: [Reason; 11] = [
+const REASONS: [Reason; 12] = [
     Reason::Busy,
     Reason::NoLeader,
     Reason::TimedOut,
@@ -306,6 +306,7 @@ const REASONS: [Reason; 11] = [
     Reason::Privileged,
     Reason::NoCluster,
     Reason::Unavailable,
+    Reason::Retired,
 ];
 
 /// The codes for reasons that are followed by text.

@@ -120,6 +120,12 @@ pub enum Reason {
         "this replica can no longer use its log; try another replica, and check this one's status"
     )]
     LogFailed,
+    /// This replica belongs to a cluster that was replaced by a recovery from quorum loss.
+    #[error(
+        "this replica's cluster lost its majority and was recovered as a new cluster; use a \
+         replica of that one, and check this one's status"
+    )]
+    Retired,
     /// The [`crate::Leadership`] has ended.
     #[error(
         "the command was only valid while this replica remained the leader, and that leadership \

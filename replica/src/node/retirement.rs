@@ -96,7 +96,7 @@ impl Running<'_> {
         tracing::error!("{problem}");
         // This closes the log, so nothing is appended or trimmed any more.
         self.parts.log.fail(&problem.to_string());
-        self.parts.clients.fail_all(&Reason::LogFailed);
+        self.parts.clients.fail_all(&Reason::Retired);
         self.core.on_log_failure();
         self.parts.retirement.problem = Some(problem);
 

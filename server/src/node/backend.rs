@@ -280,7 +280,9 @@ fn rejection(reason: Reason) -> SubmitError {
         TooLarge { length, limit } => SubmitError::TooLarge { bytes: length, limit },
 
         LogFull(_) | LogFailed | LogUnreadable(_) | StateMachineFailed | Diverged
-        | NotMember(_) | UnsupportedVersion(_) => SubmitError::ReplicaFailed(reason.to_string()),
+        | NotMember(_) | Retired | UnsupportedVersion(_) => {
+            SubmitError::ReplicaFailed(reason.to_string())
+        }
 
         // These concern the request itself.
         NotApplied(_) | QueryFailed(_) | ReplyDropped | Malformed | Undecodable | Privileged

@@ -28,7 +28,7 @@ impl Parts {
         if let Some(Problem::UnsupportedVersion(unsupported)) = self.application.failure() {
             Some(Reason::UnsupportedVersion(*unsupported))
         } else if self.log.has_failed() {
-            Some(Reason::LogFailed)
+            Some(self.retirement.problem().map_or(Reason::LogFailed, |_| Reason::Retired))
         } else if self.application.has_failed() {
             Some(Reason::StateMachineFailed)
         } else if !self.divergence.is_trusted() {

@@ -103,7 +103,9 @@ impl Conditions<'_> {
         let Body::Operation(operation) = body else { return Some(failure.clone()) };
         let is_permitted = match **operation {
             Operation::Init(_) | Operation::Ready { .. } | Operation::SafeToStop { .. } => true,
-            Operation::Transfer { .. } | Operation::Change { .. } => *failure != Reason::LogFailed,
+            Operation::Transfer { .. } | Operation::Change { .. } => {
+                !matches!(failure, Reason::LogFailed | Reason::Retired)
+            }
             Operation::Rebuild { .. } => *failure == Reason::Diverged,
             _ => false,
         };
