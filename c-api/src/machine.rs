@@ -203,11 +203,10 @@ impl Machine {
             ));
         }
         let mut table = MaybeUninit::<Self>::zeroed();
-        // SAFETY: both tables have at least `size` bytes, and zero is valid for every field.
-        unsafe {
-            table.as_mut_ptr().cast::<u8>().copy_from_nonoverlapping(machine.cast(), size);
-            Ok(table.assume_init())
-        }
+        // SAFETY: both tables have at least `size` bytes.
+        unsafe { table.as_mut_ptr().cast::<u8>().copy_from_nonoverlapping(machine.cast(), size) };
+        // SAFETY: zero is valid for every field.
+        Ok(unsafe { table.assume_init() })
     }
 
     /// # Safety

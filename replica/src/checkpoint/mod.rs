@@ -130,7 +130,7 @@ pub(crate) enum Done {
     /// The reply to a peer.
     Blocks { to: NodeId, message: Message },
     /// The state machine, restored or unchanged.
-    Restored { machine: Box<dyn AnyStateMachine>, result: io::Result<Option<Preamble>> },
+    Restored { machine: Box<dyn AnyStateMachine>, result: Box<io::Result<Option<Preamble>>> },
 }
 
 /// What a replica's stored checkpoints are used for.

@@ -684,7 +684,7 @@ impl Worker {
                 }
             }
         }
-        self.report(Done::Restored { machine, result });
+        self.report(Done::Restored { machine, result: Box::new(result) });
     }
 
     fn load(

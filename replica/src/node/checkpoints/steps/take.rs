@@ -295,7 +295,7 @@ impl Running<'_> {
                     }
                 }
                 Done::Blocks { to, message } => self.send_blocks(to, message),
-                Done::Restored { machine, result } => self.on_restored(machine, result),
+                Done::Restored { machine, result } => self.on_restored(machine, *result),
             }
         }
         busy
