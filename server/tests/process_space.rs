@@ -6,6 +6,7 @@ use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
 use quorate::NodeId;
 use quorate_cli::problem::ServerProblem;
+use quorate_pmem_log::StorageBackend;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -209,4 +210,23 @@ fn long_other_files_limit_the_data_only_on_the_disks_of_a_majority() {
 
     fs::remove_file(ballast(2)).unwrap();
     cluster.wait("a write", || client.words("SET key value").is_ok().then_some(()));
+}
+
+#[test]
+#[ignore = "needs mounts"]
+fn overlay_that_ignores_fsync_is_refused() {
+    let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    for name in ["lower", "upper", "work", "mounted"] {
+        fs::create_dir(root.path().join(name)).unwrap();
+    }
+    let disk = Disk(root.path().join("mounted"));
+    let mut mount = Command::new("mount");
+    mount.args(["-t", "overlay", "-o", "lowerdir=lower,upperdir=upper,workdir=work,volatile"]);
+    mount.args(["none", "mounted"]).current_dir(root.path());
+    if !mount.status().is_ok_and(|status| status.success()) {
+        return quorate_support::skip("no overlay mounts here");
+    }
+    let opened = quorate_pmem_log::open_medium(StorageBackend::File, &disk.0.join("log"));
+    let error = opened.err().expect("it is refused").to_string();
+    assert!(error.contains("ignores fsync"), "{error}");
 }

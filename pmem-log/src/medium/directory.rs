@@ -260,12 +260,18 @@ fn weak_overlay(directory: &File) -> Option<String> {
     let minor = rustix::fs::minor(device);
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let options = mount_options(&mounts, &format!("{major}:{minor}"))?;
-    if options.split(',').any(|option| option == "volatile") {
+    if ignores_fsync(options) {
         return Some("overlayfs mounted `volatile` (which ignores fsync)".to_owned());
     }
     let upper = options.split(',').find_map(|option| option.strip_prefix("upperdir="))?;
     let below = weak_file_system(&File::open(upper).ok()?)?;
     Some(format!("overlayfs on top of {below}"))
+}
+
+/// Whether an overlay with these mount options is `volatile`. Linux prints that option as
+/// `fsync=volatile` since 6.12.80.
+fn ignores_fsync(options: &str) -> bool {
+    options.split(',').any(|option| matches!(option, "volatile" | "fsync=volatile"))
 }
 
 /// The mount options of the file system with this device number: the last field of its line in
@@ -321,5 +327,12 @@ mod tests {
         let options = mount_options(mounts, "0:45").expect("it is mounted");
         assert!(options.starts_with("rw,lowerdir=/a") && options.ends_with(",volatile"));
         assert_eq!(mount_options(mounts, "0:4"), None);
+    }
+
+    #[test]
+    fn volatile_has_two_spellings() {
+        assert!(ignores_fsync("rw,upperdir=/b,volatile"));
+        assert!(ignores_fsync("rw,upperdir=/b,fsync=volatile,uuid=on"));
+        assert!(!ignores_fsync("rw,upperdir=/volatile,fsync=strict"));
     }
 }
