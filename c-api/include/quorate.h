@@ -508,7 +508,8 @@ quorate_code quorate_barrier(const quorate_queue *queue, uint64_t user_data);
 
 // Completes when this replica is the leader, and has applied every command from earlier leaders
 // that will take effect before its own. By default there is no timeout. `value` is a fencing
-// token, which is larger for every later leader of this cluster.
+// token, which is larger for every later leader. That includes a cluster that is restored or
+// recovered from this one, unless a majority of its clocks are behind. Tokens use all 64 bits.
 //
 // A replica may only find out later that it has lost leadership, for example after its process was
 // paused. So guard every effect: use quorate_propose_as_leader(), or pass the token to the
@@ -603,9 +604,10 @@ quorate_code quorate_checkpoint(const quorate_queue *queue, uint64_t user_data);
 quorate_code quorate_rebuild(const quorate_queue *queue, uint64_t user_data);
 
 // Writes a backup that includes every command that completed before this call. Commands keep
-// running in the meantime. The file `path` is replaced atomically and durably, with mode 0600. By
-// default there is no timeout. `value` is the backup's last slot. Each queue can run one backup at
-// a time.
+// running in the meantime. The file `path` is written atomically and durably, with mode 0600. If
+// it exists, it must be empty or an older backup of the same cluster, or this fails with
+// QUORATE_IO and keeps it. By default there is no timeout. `value` is the backup's last slot. Each
+// queue can run one backup at a time.
 quorate_code quorate_backup(const quorate_queue *queue, const char *path, uint64_t user_data);
 
 // Completes with the next quorate_event, and never times out. Events are collected from the moment

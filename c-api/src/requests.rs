@@ -11,6 +11,7 @@ use quorate::{Consistency, Failure, Handle, NodeId, Reason};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use std::ffi::{c_char, c_void};
 use std::fs::{self, File};
+use std::io::Seek;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -127,7 +128,8 @@ pub extern "C" fn quorate_barrier(queue: Option<&Queue>, user_data: u64) -> Code
 
 /// Completes when this replica is the leader, and has applied every command from earlier leaders
 /// that will take effect before its own. By default there is no timeout. `value` is a fencing
-/// token, which is larger for every later leader of this cluster.
+/// token, which is larger for every later leader. That includes a cluster that is restored or
+/// recovered from this one, unless a majority of its clocks are behind. Tokens use all 64 bits.
 ///
 /// A replica may only find out later that it has lost leadership, for example after its process was
 /// paused. So guard every effect: use quorate_propose_as_leader(), or pass the token to the
@@ -297,9 +299,10 @@ pub extern "C" fn quorate_rebuild(queue: Option<&Queue>, user_data: u64) -> Code
 }
 
 /// Writes a backup that includes every command that completed before this call. Commands keep
-/// running in the meantime. The file `path` is replaced atomically and durably, with mode 0600. By
-/// default there is no timeout. `value` is the backup's last slot. Each queue can run one backup at
-/// a time.
+/// running in the meantime. The file `path` is written atomically and durably, with mode 0600. If
+/// it exists, it must be empty or an older backup of the same cluster, or this fails with
+/// QUORATE_IO and keeps it. By default there is no timeout. `value` is the backup's last slot. Each
+/// queue can run one backup at a time.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_backup(
     queue: Option<&Queue>,
@@ -353,7 +356,8 @@ pub unsafe extern "C" fn quorate_backup(
     })
 }
 
-/// Replaces `path` atomically and durably with a private file that `write` fills.
+/// Replaces `path` atomically and durably with a private file that `write` fills with a backup,
+/// unless that would lose data.
 pub(crate) fn replace_file<T, E: From<std::io::Error>>(
     path: &Path,
     write: impl FnOnce(&File) -> std::result::Result<T, E>,
@@ -366,15 +370,20 @@ pub(crate) fn replace_file<T, E: From<std::io::Error>>(
     let partial = path.with_added_extension(format!("{:x}.partial", quorate::random()));
     // An unnamed file disappears in a crash, but not every file system supports O_TMPFILE, and
     // naming it later needs /proc (open(2)).
-    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let unnamed = rustix::fs::open(path.with_file_name("."), flags, Mode::from(0o600)).ok();
     let link = unnamed.as_ref().map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
     let (file, link) = match unnamed.zip(link).filter(|(_, link)| Path::new(link).exists()) {
         Some((file, link)) => (File::from(file), Some(link)),
-        None => (File::options().write(true).create_new(true).mode(0o600).open(&partial)?, None),
+        None => (
+            File::options().read(true).write(true).create_new(true).mode(0o600).open(&partial)?,
+            None,
+        ),
     };
     let outcome = write(&file).and_then(|written| {
         file.sync_all()?;
+        (&file).rewind()?;
+        quorate::backup::check_replacement(path, &file)?;
         if let Some(link) = link {
             rustix::fs::linkat(CWD, link, CWD, &partial, AtFlags::SYMLINK_FOLLOW)
                 .map_err(std::io::Error::from)?;

@@ -223,6 +223,9 @@ static void backup_and_restore(Node *node) {
     start(node, options);
     OK(AWAIT(*node, quorate_init, 0).code);
     REQUIRE(sum_of(AWAIT(*node, quorate_propose, "reenter", 7, 0)) == 1001);
+    // This is another cluster, so it must not replace the old one's backup.
+    quorate_completion refused = AWAIT(*node, quorate_backup, "backup", 0);
+    REQUIRE(refused.code == QUORATE_IO && strstr(refused.error, "is a backup of cluster"));
 }
 
 static void a_queue_is_bounded_and_outlives_its_replica(Node *node) {

@@ -4,10 +4,12 @@
 //! work on the resulting file and don't need a running replica.
 
 use crate::{Builder, StartError, random};
-use quorate_pmem_log::{CheckpointId, LogOptions};
+use quorate_pmem_log::{BlockStream, CheckpointId, LogOptions};
 use quorate_replica::{AnyStateMachine, CheckpointView};
 pub use quorate_replica::{BackupError, CheckpointTaken, RestoreError, RestoredBackup};
+use std::fs::File;
 use std::io::{self, Read};
+use std::path::Path;
 
 /// Reads a whole backup and checks that it is complete and not corrupt. Returns the cluster and the
 /// point in time that it was taken from.
@@ -40,6 +42,56 @@ pub fn verify_with(
 /// Returns [`RestoreError::Backup`] if the backup cannot be read or `machine` cannot restore it.
 pub fn load(backup: impl Read, machine: &mut impl AnyStateMachine) -> Result<Source, RestoreError> {
     quorate_replica::check_backup(backup, machine).map(Source::of)
+}
+
+/// Checks that nothing is lost if the backup `new` replaces the file at `path`. Write a backup to a
+/// temporary file, and call this before you rename it.
+///
+/// # Errors
+/// Fails with [`io::ErrorKind::AlreadyExists`] unless the file is absent, is empty, or is an older
+/// backup of the same cluster. In particular, a new, empty cluster's backup never replaces that of
+/// a cluster that was lost. Also fails if either file cannot be read.
+pub fn check_replacement(path: &Path, new: impl Read) -> io::Result<()> {
+    check_replacement_with(path, new, |backup| Ok(BlockStream::new(backup)?.id()))
+}
+
+/// Like [`check_replacement`], for backups in another format, which `identify` reads.
+///
+/// # Errors
+/// See [`check_replacement`].
+#[doc(hidden)]
+pub fn check_replacement_with(
+    path: &Path,
+    mut new: impl Read,
+    identify: fn(&mut dyn Read) -> io::Result<CheckpointId>,
+) -> io::Result<()> {
+    let old = match path.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error),
+        // Opening a pipe would block.
+        Ok(found) if !found.is_file() => None,
+        Ok(found) if found.len() == 0 => return Ok(()),
+        Ok(_) => identify(&mut File::open(path)?).ok(),
+    };
+    let what = match old {
+        None => "is not a backup in this format, or is corrupt".to_owned(),
+        Some(old) => match identify(&mut new)? {
+            new if new.cluster != old.cluster => format!(
+                "is a backup of cluster {:016x}, whereas this is cluster {:016x}",
+                old.cluster, new.cluster
+            ),
+            // A replay can stop within a slot, so an equal slot is not enough.
+            new if new.slot > old.slot || new == old => return Ok(()),
+            new => format!(
+                "may have writes that this backup lacks (it ends at slot {}, and this one at {})",
+                old.slot, new.slot
+            ),
+        },
+    };
+    Err(io::Error::new(
+        io::ErrorKind::AlreadyExists,
+        format!("the existing file {what}, so it was kept. Move it away, or choose another path"),
+    ))
 }
 
 /// Like [`Builder::restore`], but restores several replicas on the same host while reading the

@@ -12,9 +12,7 @@
 //! # Why a backup consists of checkpoint blocks
 //!
 //! A backup must contain every acknowledged write, and must not pause the cluster. Exporting a
-//! stopped replica is not good enough, because the export ends at the last slot that the replica
-//! had recorded as committed. In one test, one of three such exports was missing 33 of 3,414
-//! acknowledged keys.
+//! stopped replica is not good enough, because the others may have acknowledged writes without it.
 //!
 //! Each block already has a checksum, an index and a running checksum of the whole image, and the
 //! last block is marked. We can therefore detect corruption, truncation and unrelated files without
@@ -27,13 +25,14 @@ use crate::progress::{Progress, format_size};
 use anyhow::{Context, Result, bail};
 use quorate::backup::{self, Source};
 use quorate::status::RoleName;
-use quorate::{Bytes, BytesMut, Handle};
+use quorate::{Bytes, BytesMut, Handle, Slot};
 use quorate_cli::admin;
 use quorate_cli::arguments::{BackupArgs, RdbReader};
 use quorate_cli::output::escape;
 use quorate_cli::output::quantity;
 use quorate_cli::point_in_time::{format_time, now_ms};
 use quorate_machine::KvMachine;
+use quorate_pmem_log::CheckpointId;
 use quorate_resp::files;
 use quorate_store::{CheckpointError, Command, Limits, Store, rdb};
 use std::fs::{self, File};
@@ -111,7 +110,8 @@ pub fn run(args: &BackupArgs) -> Result<ExitCode> {
     let destination = Destination::of(&args.file)
         .with_context(|| format!("cannot write {}", args.file.display()))?;
     let mut messages = destination.messages();
-    let fetched = destination.write(|file| fetch_from_any(&addresses, args, file));
+    let format = if args.rdb { Format::Rdb } else { Format::Backup };
+    let fetched = destination.write(format, |file| fetch_from_any(&addresses, args, file));
 
     let (address, summary) =
         fetched.with_context(|| format!("no backup was written to {}", args.file.display()))?;
@@ -219,6 +219,33 @@ fn addresses(args: &BackupArgs) -> Result<Vec<String>> {
     Ok(addresses)
 }
 
+/// The kind of file that a command writes.
+#[derive(Clone, Copy)]
+pub(crate) enum Format {
+    Backup,
+    Rdb,
+}
+
+impl Format {
+    /// Checks that the file `new` may replace the one at `path`.
+    fn check_replacement(self, path: &Path, new: File) -> io::Result<()> {
+        match self {
+            Self::Backup => backup::check_replacement(path, new),
+            Self::Rdb => backup::check_replacement_with(path, new, identify_rdb),
+        }
+    }
+}
+
+/// Reads the label that [`convert`] gives an RDB file.
+fn identify_rdb(file: &mut dyn Read) -> io::Result<CheckpointId> {
+    let label = rdb::label(file)?;
+    let id = label.split_once(' ').and_then(|(cluster, slot)| {
+        let cluster = u64::from_str_radix(cluster, 16).ok()?;
+        Some(CheckpointId { cluster, slot: Slot(slot.parse().ok()?), digest: 0 })
+    });
+    id.ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
 /// Where a backup goes.
 pub(crate) enum Destination {
     /// Standard output, a pipe or a device.
@@ -267,8 +294,12 @@ impl Destination {
     }
 
     /// Calls `fill` to write the contents. A regular file is durable when this returns, and is
-    /// unchanged after an error.
-    pub(crate) fn write<T>(self, fill: impl FnOnce(&mut Output<'_>) -> Result<T>) -> Result<T> {
+    /// unchanged after an error. It is only replaced if it is an older backup of the same cluster.
+    pub(crate) fn write<T>(
+        self,
+        format: Format,
+        fill: impl FnOnce(&mut Output<'_>) -> Result<T>,
+    ) -> Result<T> {
         let path = match self {
             Self::Stream(file) => return fill(&mut Output::new(&file, false)),
             Self::File(path) => path,
@@ -286,6 +317,7 @@ impl Destination {
             anyhow::anyhow!("{error}{advice}")
         })?;
         let filled = fill(&mut Output::new(&file, true)).and_then(|filled| {
+            format.check_replacement(&path, File::open(files::unfinished(&path))?)?;
             files::finish(&path, &file)?;
             Ok(filled)
         });
@@ -377,8 +409,8 @@ fn fetch_from_any<'a>(
                 tracing::warn!("{error:#}");
                 bail!(
                     "none of the {number} replicas could provide one. Run `quorate status` to see \
-                     why. If a majority is down, use \
-                     `quorate replay DIR --export FILE` instead"
+                     why. If a majority is down, stop the rest and use \
+                     `quorate replay DIR --merge OTHER_DIR --export FILE` instead"
                 );
             }
             Err(error) => return Err(error),
