@@ -313,7 +313,10 @@ fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
     let found = find(&directory, "FLUSHALL");
     let (position, command) = &found[0];
     assert!(command == "0 FLUSHALL" && !position.ends_with(".1"), "{found:?}");
-    let printed = replayed(&["replay", &directory, "--before", position, "--export", &file]);
+    let export = ["replay", &directory, "--before", position, "--export", &file];
+    assert!(error_of(&export).contains("may have writes that this backup lacks"));
+    fs::remove_file(&file).expect("it was kept");
+    let printed = replayed(&export);
     assert!(printed.contains("before FLUSHALL"), "{printed}");
     assert!(printed.contains("1 of these keys have expired"), "{printed}");
 
@@ -395,6 +398,7 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
     let printed = replayed(&["backup", &address, &file]);
     let date = printed.split("2 keys as of ").nth(1).expect("a count and a date");
     assert!(date > format_time(started - 100).as_str(), "{printed}");
+    fs::remove_file(&file).expect("it is there");
     // No later record says that this one is committed.
     client.insist("FLUSHDB");
     cluster.kill_all();
@@ -409,6 +413,7 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
     for ((position, _), key) in found.iter().zip(["first", "second", "third"]) {
         replayed(&["replay", &directory, "--before", position, "--export", &file]);
         assert_eq!(keys_in(Path::new(&file)), only(key));
+        fs::remove_file(&file).expect("it is there");
     }
     assert!(replayed(&["replay", &directory, "--before", &found[3].0]).contains("2 keys"));
     replayed(&["replay", &directory, "--to", &format_time(between + 100), "--export", &file]);
@@ -423,6 +428,60 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
     ] {
         let printed = error_of(&arguments);
         assert!(printed.contains(expected), "{printed}");
+    }
+}
+
+/// One replica misses the last writes, and no log knows that they are committed.
+#[test]
+fn export_has_every_write_or_fails() {
+    let mut cluster = Cluster::prepare("export", "file", |_| {});
+    cluster.start_all();
+    let leader = cluster.leader();
+    let mut client = Client::new(&cluster.address(leader));
+    assert!(client.insist("SET early 1").is_ok());
+    let behind = leader % 3 + 1;
+    cluster.kill(behind);
+    assert!(client.insist("SET late 1").is_ok());
+    cluster.kill_all();
+
+    let [behind, leader] = [behind, leader]
+        .map(|node| cluster.replica(node).config.replica.directory.to_string_lossy().into_owned());
+    let export = |name: &str, arguments: &[&str]| {
+        let file = cluster.root.path().join(name).to_string_lossy().into_owned();
+        let (code, text) = output(&[&["replay", "--export", &file], arguments].concat());
+        assert_eq!(code == Some(0), Path::new(&file).exists(), "{text}");
+        if code == Some(0) { keys_in(Path::new(&file)) } else { text }
+    };
+    assert!(export("refused", &[&behind]).contains("--merge DIR"));
+    assert!(export("merged", &[&behind, "--merge", &leader]).contains(r#""key":"late""#));
+    assert!(export("accepted", &[&leader, "--accept-loss"]).contains(r#""key":"late""#));
+}
+
+#[test]
+fn backup_replaces_only_its_predecessor() {
+    let clusters = ["replaced", "replacing"].map(|name| {
+        let mut cluster = Cluster::prepare(name, "file", |_| {});
+        cluster.start_all();
+        cluster
+    });
+    let [own, other] = clusters.each_ref().map(|cluster| cluster.address(cluster.leader()));
+    let path = clusters[0].root.path().join("nightly");
+    let file = path.to_string_lossy();
+    let read = || fs::read(&path).expect("it exists");
+
+    for format in [&[][..], &["--rdb"]] {
+        let backup = |address| [&["backup", address, &file], format].concat();
+        fs::write(&path, "[replica]").expect("it is writable");
+        assert!(error_of(&backup(&own)).contains("is not a backup"));
+        assert_eq!(read(), b"[replica]");
+
+        fs::write(&path, "").expect("it is writable");
+        replayed(&backup(&own));
+        let first = read();
+        assert!(error_of(&backup(&other)).contains("is a backup of cluster"));
+        assert!(read() == first);
+        replayed(&backup(&own));
+        assert!(read() != first);
     }
 }
 

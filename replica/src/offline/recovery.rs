@@ -320,6 +320,23 @@ impl std::fmt::Debug for Recovery {
     }
 }
 
+/// The end of a cluster's log, as far as some stopped replicas know it.
+pub(super) struct MergedEnd {
+    /// The first directory has the chosen values up to this slot.
+    pub(super) after: Slot,
+    /// The values that a recovery would keep for the following slots.
+    pub(super) values: Vec<Value>,
+    /// See [`Recovery::may_lose`].
+    pub(super) may_lose: bool,
+}
+
+impl MergedEnd {
+    pub(super) fn of(directory: &Path, others: &[PathBuf]) -> Result<Self, RecoverError> {
+        let (plan, _) = Recovery::survey(directory, others, LogReader::open)?;
+        Ok(Self { after: plan.first.certain, values: plan.values, may_lose: plan.may_lose })
+    }
+}
+
 /// A recovered cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -366,6 +383,16 @@ impl Recovery {
         others: &[PathBuf],
         open: impl Fn(&Path) -> Result<LogReader, OpenError>,
     ) -> Result<Self, RecoverError> {
+        let (plan, has_quorum) = Self::survey(directory, others, open)?;
+        if has_quorum { Err(RecoverError::HasQuorum) } else { Ok(plan) }
+    }
+
+    /// Plans a recovery, and also returns whether the survivors could serve without one.
+    fn survey(
+        directory: &Path,
+        others: &[PathBuf],
+        open: impl Fn(&Path) -> Result<LogReader, OpenError>,
+    ) -> Result<(Self, bool), RecoverError> {
         let first = Survivor::open(directory, open(directory)?)?;
         let others = others.iter().map(|other| Survivor::open(other, open(other)?));
         let others = others.collect::<Result<Vec<_>, _>>()?;
@@ -386,8 +413,8 @@ impl Recovery {
         // promise that nothing is lost.
         let is_repeated = all().any(|survivor| survivor.interrupted.is_some());
         let without_quorum = known.deciding(open).find(|it| !it.is_quorum(survives));
-        let configuration = without_quorum.or(is_repeated.then(|| known.latest()));
-        let configuration = configuration.ok_or(RecoverError::HasQuorum)?.clone();
+        let has_quorum = without_quorum.is_none() && !is_repeated;
+        let configuration = without_quorum.unwrap_or(known.latest()).clone();
         let may_lose =
             is_repeated || known.deciding(open).any(|it| it.is_quorum(|member| !survives(member)));
 
@@ -407,7 +434,7 @@ impl Recovery {
         let ballot_min = if may_lose { ballots.chain(earlier).min() } else { Some(highest) };
         let values = entries.into_iter().map(|it| it.map_or_else(Value::noop, |it| it.value));
         let promised = all().map(|survivor| survivor.log.recovered().promised).max();
-        Ok(Self {
+        let plan = Self {
             here,
             missing: missing.into_iter().collect(),
             configuration,
@@ -420,7 +447,8 @@ impl Recovery {
             latest: known.latest().clone(),
             newest_id: known.iter().map(|(_, configuration)| configuration.id).max().unwrap_or(0),
             first,
-        })
+        };
+        Ok((plan, has_quorum))
     }
 
     /// The replica that becomes the new cluster.

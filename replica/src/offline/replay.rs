@@ -1,13 +1,19 @@
-//! Offline replay: rebuilds the state of a data directory as of any committed slot.
+//! Offline replay: rebuilds the state of a data directory as of any slot.
 //!
 //! A replay does the same as a restart (rule K7): it restores the newest valid checkpoint at or
 //! below the target slot, and applies the log from there. It never modifies the directory. You can
 //! write the result as a backup, which gives you a point-in-time restore.
 //!
+//! A log only learns that a slot is committed from a later record, so the newest acknowledged
+//! writes are among the slots that are merely accepted. A replay to the end includes those, as a
+//! recovery does. One directory cannot show what the other replicas acknowledged without it, so
+//! [`Replay::open_merged`] also reads theirs.
+//!
 //! It is safe to replay the directory of a running replica. The replay may fail if the replica
 //! trims the part being read, or if the target is at the very end of the log, but it never produces
 //! a wrong state.
 
+use super::recovery::{MergedEnd, RecoverError};
 use crate::checkpoint::{self, Head, Source, read_head, read_preamble};
 use crate::identity::stored::check_log;
 use crate::node::NodeError;
@@ -17,10 +23,12 @@ use bytes::BytesMut;
 use quorate_consensus::batch::{
     BATCH_HEADER_BYTES, CONTROL_SESSION, Group, GroupHeader, take_group, take_item,
 };
-use quorate_consensus::{BootstrapRecord, NodeId, PROTOCOL_NEWEST, Slot, Value, ValueKind};
+use quorate_consensus::{
+    Ballot, BootstrapRecord, Entry, NodeId, PROTOCOL_NEWEST, Slot, Value, ValueKind,
+};
 use quorate_pmem_log::{BlockSink, Checkpoint, CheckpointStore, LogError, LogReader, OpenError};
 use std::io::{self, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Payload bytes per read of the log.
 const READ_BYTES: usize = 4 << 20;
@@ -32,6 +40,9 @@ pub enum ReplayError {
     /// The log could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The directories cannot be merged.
+    #[error(transparent)]
+    Merge(RecoverError),
     /// A slot is unreadable.
     #[error(
         "the replay stopped: {0}. Replay to an earlier slot, or use another replica's directory"
@@ -160,8 +171,12 @@ pub enum ReplayError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Target {
-    /// After the newest slot that is known to be chosen.
+    /// After the newest slot in the log. The last slots may contain commands whose outcome was
+    /// unknown to their clients. See also [`Replay::may_lose`].
     End,
+    /// After the newest slot that is known to be chosen. The newest acknowledged writes usually
+    /// come after that slot.
+    Committed,
     /// After this slot.
     Slot(Slot),
     /// After the last slot whose replicated time is at or before this time, in milliseconds
@@ -237,6 +252,10 @@ pub struct Replay<M: AnyStateMachine> {
     chosen: Slot,
     /// Last slot to replay.
     to: Slot,
+    /// Replaces the end of `log`, if the directories could be merged.
+    merged: Option<MergedEnd>,
+    /// Whether the replay has stopped in front of a chosen slot after [`Target::Time`].
+    has_passed_time: bool,
     /// Why the log is unusable after `to`. We report this only if the target time lies beyond it.
     cut_short: Option<ReplayError>,
     /// The command of [`Target::Before`], once the replay has reached it.
@@ -273,6 +292,8 @@ struct Contents<'a> {
     first: Slot,
     /// Newest slot that is known to be chosen, whether or not a replay can reach it.
     chosen: Slot,
+    /// The last slot of the log that a replay may use.
+    usable: Slot,
     log: &'a LogReader,
 }
 
@@ -291,7 +312,20 @@ impl<'a> Contents<'a> {
         let covered = store.installed().last().map_or(Slot::ZERO, |newest| newest.id.slot);
         let chosen =
             recovered.commit_slot.min(recovered.last_slot).max(covered).max(first.previous());
-        Self { checkpoints, heads, first, chosen, log }
+        let usable = recovered.commit_slot.min(recovered.last_slot);
+        Self { checkpoints, heads, first, chosen, usable, log }
+    }
+
+    /// Makes the slots usable that are accepted but not known to be chosen, and returns the last.
+    fn include_accepted(&mut self) -> Slot {
+        self.usable = self.log.recovered().last_slot;
+        // The end of a running replica's log can look corrupt.
+        if self.log.is_live()
+            && let Some(corrupted) = self.log.first_corrupt_above(self.chosen)
+        {
+            self.usable = self.usable.min(corrupted.previous());
+        }
+        self.usable.max(self.chosen)
     }
 
     /// The last slot that a replay can reach from the checkpoint at `from`. As in a restart,
@@ -300,14 +334,13 @@ impl<'a> Contents<'a> {
         if from.next() < self.first {
             return from;
         }
-        let recovered = self.log.recovered();
-        let last = recovered.commit_slot.min(recovered.last_slot).max(from);
+        let last = self.usable.max(from);
         self.log.first_corrupt_above(from).map_or(last, |corrupted| last.min(corrupted.previous()))
     }
 
     /// Checks that the log reaches from the checkpoint at `from` to `to`.
     fn check_reachable(&self, from: Slot, to: Slot) -> Result<(), ReplayError> {
-        if to > self.chosen {
+        if to > self.chosen.max(self.usable) {
             let accepted = self.log.recovered().last_slot.max(self.chosen);
             return Err(ReplayError::NotChosen { asked: to, chosen: self.chosen, accepted });
         }
@@ -349,7 +382,37 @@ impl<M: AnyStateMachine> Replay<M> {
     /// # Errors
     /// See [`ReplayError`]. Corruption before the target is an error even for [`Target::End`],
     /// because an earlier state could otherwise be mistaken for the complete one.
-    pub fn open(directory: &Path, mut machine: M, target: Target) -> Result<Self, ReplayError> {
+    pub fn open(directory: &Path, machine: M, target: Target) -> Result<Self, ReplayError> {
+        Self::open_with(directory, None, machine, target)
+    }
+
+    /// Like [`Replay::open`], but a replay to [`Target::End`] or [`Target::Time`] also uses the
+    /// entries in `others`, the directories of other replicas of the cluster. With the directories
+    /// of at least half of the voters, it has every acknowledged write (see [`Replay::may_lose`]).
+    ///
+    /// # Errors
+    /// See [`ReplayError`]. Unless `others` is empty, all the replicas must be stopped.
+    pub fn open_merged(
+        directory: &Path,
+        others: &[PathBuf],
+        machine: M,
+        target: Target,
+    ) -> Result<Self, ReplayError> {
+        let has_open_end = matches!(target, Target::End | Target::Time(_));
+        let merged = match has_open_end.then(|| MergedEnd::of(directory, others)).transpose() {
+            // The replica may be running, or its log may be corrupt only after the target.
+            Err(_) if others.is_empty() => None,
+            merged => merged.map_err(ReplayError::Merge)?,
+        };
+        Self::open_with(directory, merged, machine, target)
+    }
+
+    fn open_with(
+        directory: &Path,
+        merged: Option<MergedEnd>,
+        mut machine: M,
+        target: Target,
+    ) -> Result<Self, ReplayError> {
         if machine.as_durable().is_some() {
             return Err(ReplayError::Durable);
         }
@@ -362,7 +425,7 @@ impl<M: AnyStateMachine> Replay<M> {
         let application = check_log(&log, &machine).map_err(ReplayError::Application)?;
 
         let store = log.checkpoints().map_err(ReplayError::Checkpoints)?;
-        let contents = Contents::of(&store, &log);
+        let mut contents = Contents::of(&store, &log);
         let chosen = contents.chosen;
         let end_lost = (recovered.end_lost || recovered.lost_by_reboot)
             .then(|| ReplayError::EndLost { reachable: contents.reachable() });
@@ -372,14 +435,18 @@ impl<M: AnyStateMachine> Replay<M> {
             target => target,
         };
         let mut to = match target {
-            Target::End | Target::Time(_) => chosen,
+            Target::End | Target::Time(_) => {
+                let accepted = contents.include_accepted();
+                merged.as_ref().map_or(accepted, |merged| merged.after)
+            }
+            Target::Committed => chosen,
             Target::Slot(slot) | Target::Before { slot, .. } => slot,
         };
 
         let is_early_enough = |head: &Head| match target {
             Target::Time(time_ms) => head.machine_time_ms() <= time_ms,
             Target::Before { slot, .. } => head.id.slot < slot,
-            Target::End | Target::Slot(_) => head.id.slot <= to,
+            Target::End | Target::Committed | Target::Slot(_) => head.id.slot <= to,
         };
         let start = contents.heads.iter().rposition(is_early_enough);
         let start = start.map(|index| contents.checkpoints[index]);
@@ -387,7 +454,7 @@ impl<M: AnyStateMachine> Replay<M> {
 
         let mut cut_short = None;
         match (target, end_lost) {
-            (Target::End, Some(error)) => return Err(error),
+            (Target::End | Target::Committed, Some(error)) => return Err(error),
             (Target::Before { slot: Slot::ZERO, number }, _) => {
                 return Err(ReplayError::NoSuchCommand { slot: Slot::ZERO, number });
             }
@@ -397,9 +464,12 @@ impl<M: AnyStateMachine> Replay<M> {
             // We don't know that time's slot yet, so corruption further on may not matter.
             (Target::Time(_), end_lost) => {
                 cut_short = contents.check_reachable(from, to).err().or(end_lost);
-                to = contents.last_reachable(from);
+                to = to.min(contents.last_reachable(from));
             }
             _ => contents.check_reachable(from, to)?,
+        }
+        if let Some(merged) = merged.as_ref().filter(|_| cut_short.is_none()) {
+            to = Slot(merged.after.0 + merged.values.len() as u64);
         }
 
         let supported = machine.methods().versions().into();
@@ -412,6 +482,8 @@ impl<M: AnyStateMachine> Replay<M> {
             target,
             chosen,
             to,
+            merged,
+            has_passed_time: false,
             cut_short,
             next_command: None,
             from,
@@ -447,7 +519,7 @@ impl<M: AnyStateMachine> Replay<M> {
         let mut entries = Vec::new();
         while self.applied < self.to {
             let first = self.applied.next();
-            self.log.read(first, READ_BYTES, &mut entries)?;
+            self.read(first, &mut entries)?;
             if entries.first().is_none_or(|entry| entry.slot != first) {
                 let what = "the slot is missing from the log";
                 return Err(LogError::Corrupt { slot: first, what }.into());
@@ -456,7 +528,10 @@ impl<M: AnyStateMachine> Replay<M> {
             let to = self.to;
             for mut entry in entries.drain(..).take_while(|entry| entry.slot <= to) {
                 match self.target {
-                    Target::Time(time_ms) if self.time_of(&entry.value) > time_ms => return Ok(()),
+                    Target::Time(time_ms) if self.time_of(&entry.value) > time_ms => {
+                        self.has_passed_time = entry.slot <= self.chosen;
+                        return Ok(());
+                    }
                     Target::Before { slot, number } if slot == entry.slot => {
                         entry.value = self.commands_before(slot, number, &entry.value)?;
                     }
@@ -479,6 +554,35 @@ impl<M: AnyStateMachine> Replay<M> {
             }
         }
         self.cut_short.take().map_or(Ok(()), Err)
+    }
+
+    /// Reads some entries, starting with that of `first`.
+    fn read(&self, first: Slot, entries: &mut Vec<Entry>) -> Result<(), LogError> {
+        let Some(MergedEnd { after, values, .. }) = &self.merged else {
+            return self.log.read(first, READ_BYTES, entries);
+        };
+        if first <= *after {
+            self.log.read(first, READ_BYTES, entries)?;
+            entries.retain(|entry| entry.slot <= *after);
+        } else {
+            let value = values[(first.0 - after.next().0) as usize].clone();
+            entries.push(Entry { slot: first, ballot: Ballot::ZERO, value });
+        }
+        Ok(())
+    }
+
+    /// Whether the state after [`Replay::run`] may lack writes that were acknowledged before the
+    /// target. That is the case if the replay has reached the end of the log, and the other voters
+    /// could have gone on without the replicas that were passed to [`Replay::open_merged`].
+    #[must_use]
+    pub fn may_lose(&self) -> bool {
+        match self.target {
+            Target::Slot(_) | Target::Before { .. } => false,
+            Target::Time(_) if self.has_passed_time => false,
+            Target::End | Target::Committed | Target::Time(_) => {
+                self.merged.as_ref().is_none_or(|merged| merged.may_lose)
+            }
+        }
     }
 
     /// Replays through the slot of [`Target::Before`], and returns whether its command took effect
@@ -595,7 +699,7 @@ impl<M: AnyStateMachine> Replay<M> {
     /// chosen different values.
     #[must_use]
     pub fn accepted(&self) -> Slot {
-        self.log.recovered().last_slot.max(self.chosen)
+        self.log.recovered().last_slot.max(self.chosen).max(self.to)
     }
 
     /// Newest applied slot.

@@ -474,8 +474,8 @@ pub struct BackupArgs {
     /// Shorthand for --addr. If a replica fails, the next one is tried.
     #[arg(value_name = "HOST:PORT", conflicts_with_all = ["addr", "config", "dir"])]
     pub replicas: Option<String>,
-    /// File to write, or `-` for standard output. An existing file is replaced only once the new
-    /// backup is complete.
+    /// File to write, or `-` for standard output. An existing file is replaced only if it is an
+    /// older backup of the same cluster, and only once the new backup is complete.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// Write an RDB file that Valkey and Redis 7.0 or later can load. With this option, the command
@@ -707,7 +707,8 @@ pub struct ReplayArgs {
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
     /// Replay up to and including this slot (log position), or up to this time. A time must include
-    /// its time zone, as in 2027-01-31T14:05:00Z [default: the last slot known to be committed].
+    /// its time zone, as in 2027-01-31T14:05:00Z [default: the last slot known to be committed, or
+    /// the end of the log with --export or --merge].
     #[arg(long, value_name = "SLOT|TIME", value_parser = point_in_time::parse_slot_or_time)]
     pub to: Option<Target>,
     /// Stop just before the command at this position, which `quorate log inspect` prints as
@@ -722,6 +723,13 @@ pub struct ReplayArgs {
     /// Save the state to this file as a backup for `quorate restore`. Use `-` for standard output.
     #[arg(long, value_name = "FILE")]
     pub export: Option<PathBuf>,
+    /// Also use the log entries in another stopped replica's directory, or in a copy of it. An
+    /// export of the newest state needs at least half of the voters' directories. Can be repeated.
+    #[arg(long, value_name = "DIR", conflicts_with = "before")]
+    pub merge: Vec<PathBuf>,
+    /// Export the newest state even if the other replicas may have acknowledged later writes.
+    #[arg(long, requires = "export")]
+    pub accept_loss: bool,
 }
 
 /// `quorate recover`

@@ -1,7 +1,7 @@
 //! `quorate replay`: reconstructs an earlier state from a replica's directory, and can save it as a
 //! backup.
 
-use crate::backup::{Destination, expiry_note};
+use crate::backup::{Destination, Format, expiry_note};
 use crate::offline::inspect::{command_names, history_line};
 use crate::offline::log_command::value_kind_name;
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -22,7 +22,10 @@ use std::process::ExitCode;
 /// # Errors
 /// When the directory is not a log, the target cannot be reached, or writing fails.
 pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
-    let target = args.to.or(args.before).unwrap_or(Target::End);
+    // Only committed slots can be compared between replicas, but an export needs every write.
+    let needs_end = args.export.is_some() || !args.merge.is_empty();
+    let default = if needs_end { Target::End } else { Target::Committed };
+    let target = args.to.or(args.before).unwrap_or(default);
     let cannot_write = |path: &Path| format!("cannot write {}", path.display());
     let export = args
         .export
@@ -33,7 +36,7 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
     let mut out = BufWriter::new(messages.unwrap_or_else(|| Box::new(io::stdout())));
 
     if let Target::Before { slot, number } = target {
-        let is_executed = open(&args.directory, target)?.is_command_executed();
+        let is_executed = open(args, target)?.is_command_executed();
         ensure!(
             is_executed.map_err(|error| explain(error, &args.directory))?,
             "the command at {slot}.{number} was logged but not executed at that position, because \
@@ -42,10 +45,12 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
         );
     }
 
-    let mut replay = open(&args.directory, target)?;
+    let mut replay = open(args, target)?;
     let mut written = Ok(());
+    let chosen = replay.chosen();
     let ran = replay.run(&mut |step| {
-        if args.slots && written.is_ok() {
+        // The list is for comparing replicas, which may differ in their later slots.
+        if args.slots && step.slot <= chosen && written.is_ok() {
             let kind = value_kind_name(step.kind);
             let slot = step.slot.0;
             let commands = step.commands;
@@ -63,7 +68,15 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
 
     let mut text = summary(&replay, target);
     if let Some((path, destination)) = export {
-        let exported = destination.write(|output| Ok(replay.backup(output)?));
+        ensure!(
+            args.accept_loss || !replay.may_lose(),
+            "nothing was exported, because the other replicas may have acknowledged writes after \
+             slot {}, where this log ends. Stop the replicas and add --merge DIR for their \
+             directories, until you have at least half of the voters. If those are lost, add \
+             --accept-loss. If the cluster is running, use `quorate backup` instead",
+            replay.applied()
+        );
+        let exported = destination.write(Format::Backup, |output| Ok(replay.backup(output)?));
         exported.with_context(|| cannot_write(path))?;
         text += &expiry_note(replay.machine().store());
         text +=
@@ -77,8 +90,9 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
     }
 }
 
-fn open(directory: &Path, target: Target) -> Result<Replay<KvMachine>> {
-    match Replay::open(directory, KvMachine::new(Limits::default()), target) {
+fn open(args: &ReplayArgs, target: Target) -> Result<Replay<KvMachine>> {
+    let directory = &args.directory;
+    match Replay::open_merged(directory, &args.merge, KvMachine::new(Limits::default()), target) {
         // The library's error only mentions slots, but the operator may have asked for a time.
         Err(ReplayError::TooEarly { .. }) => {
             let start = HistoryStart::of(&LogReader::open_live(directory)?)?;
@@ -130,9 +144,10 @@ fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
         slot => format!("the checkpoint at slot {slot}"),
     };
     let mut text = format!(
-        "replica {}, cluster {:016x}, from {from}\nslot {applied} of {chosen} committed",
+        "replica {}, cluster {:016x}, from {from}\nslot {applied}{} {chosen} committed",
         replay.node(),
         replay.cluster(),
+        if applied > chosen { ", with" } else { " of" },
     );
     if accepted > chosen {
         text += &format!(
@@ -155,15 +170,14 @@ fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
         quantity(store.len(), "key", "keys"),
         store.expiring_len(),
     );
-    let is_late = matches!(target, Target::Time(time_ms) if time_ms > replay.time_ms());
-    if (is_late || target == Target::End) && applied == chosen && accepted > chosen {
-        text += "warning: the newest writes are missing, because the log only records a commit \
-             along with the next write. If the cluster is running, run `quorate status`, which \
-             commits a no-op write, and then run this command again\n";
-    } else if is_late && applied == chosen {
-        text += "warning: this replica's committed log ends before the requested time. If the \
-             replica was stopped or lagging at that time, later writes are missing: try another \
-             replica's directory\n";
+    if target == Target::Committed {
+        if accepted > chosen {
+            text += "warning: the newest writes are missing, because the log only records a commit \
+                 along with the next write. An export includes them\n";
+        }
+    } else if replay.may_lose() {
+        text += "warning: if this replica was stopped, cut off or lagging, later writes are \
+             missing\n";
     }
     text
 }
