@@ -271,7 +271,7 @@ impl Store {
                         Run::Write(_) if operation.timeout == Some(Timeout::Block) => {
                             call.finish(Token::NilArray)
                         }
-                        // An empty store checks the other arguments, and gives the right kind of nil.
+                        // An empty store checks the arguments, and gives the right kind of nil.
                         Run::Write(run) => run(&mut Store::new(self.limits), call),
                     }
                 })
