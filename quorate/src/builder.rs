@@ -1,5 +1,7 @@
 //! Configuring a replica with [`Builder`], and running it as a [`Replica`].
 
+mod binding;
+
 use crate::options::{Durability, NodeOptions, StorageBackend};
 use crate::status::Status;
 use crate::{AnyStateMachine, CommandFilter, Describer, Handle, NodeId, Pending, StartError};
@@ -682,125 +684,6 @@ impl Builder {
         };
         let segment_bytes = self.segment_bytes.unwrap_or(SEGMENT_BYTES);
         Ok(LogOptions { directory, medium: self.storage_backend, node: self.node, segment_bytes })
-    }
-
-    #[cfg(feature = "tcp")]
-    fn listen_address(&self) -> Result<std::net::SocketAddr, StartError> {
-        let own = self.members.iter().find(|(node, _)| *node == self.node);
-        let listen = self.listen.as_ref().or(own.map(|(_, address)| address));
-        let listen = listen.ok_or_else(|| {
-            StartError::option("members", format!("replica {} is not among the members: add it to the member list, or correct its ID", self.node))
-        })?;
-        resolve(if self.listen.is_some() { "listen" } else { "members" }, listen)
-    }
-
-    /// Returns the options that select the RDMA device, or `None` if RDMA is not enabled.
-    ///
-    /// The device is chosen by the listen address. If the replica listens on all interfaces, its
-    /// address in the member list is used instead.
-    ///
-    /// # Errors
-    /// Returns [`StartError::Options`] if the listen address is invalid.
-    #[cfg(feature = "rdma")]
-    pub fn rdma_options(
-        &self,
-    ) -> Result<Option<quorate_transport_rdma::AdapterOptions>, StartError> {
-        let Network::Rdma(device, adapter) = &self.network else { return Ok(None) };
-        let own = self.members.iter().find(|(node, _)| *node == self.node);
-        let own = own.and_then(|(_, address)| resolve("members", address).ok());
-        let candidates = [Some(self.listen_address()?), own].into_iter().flatten();
-        let selected = candidates.map(|address| address.ip()).find(|ip| !ip.is_unspecified());
-        let address = adapter.address.or(selected);
-        // The variable lets a test runner rule out TCP without changes to the program.
-        let required = adapter.required
-            || matches!(device, Device::Nic)
-                && std::env::var_os("QUORATE_REQUIRE_RDMA")
-                    .is_some_and(|it| !it.is_empty() && it != "0");
-        Ok(Some(quorate_transport_rdma::AdapterOptions { address, required, ..adapter.clone() }))
-    }
-
-    /// Binds the TCP transport, and adds RDMA on top if it is enabled.
-    #[cfg(feature = "tcp")]
-    fn bind_transport(&self) -> Result<Box<dyn Transport>, StartError> {
-        use quorate_transport_tcp::TcpTransport;
-        let options = self.stream_options(self.listen_address()?)?;
-
-        #[cfg(feature = "rdma")]
-        if let Network::Rdma(device, _) = &self.network
-            && let Some(adapter) = self.rdma_options()?
-        {
-            use quorate_transport_rdma::{RdmaOptions, RdmaTransport};
-            if matches!(device, Device::Nic) && options.tls.is_some() && !self.is_fabric_trusted {
-                return Err(StartError::option(
-                    "trusted_fabric",
-                    "TLS is configured, but RDMA would carry the log in clear text: use TCP, or \
-                     set `trusted_fabric` if nobody else can read or write on the RDMA fabric",
-                ));
-            }
-            let options = RdmaOptions { tcp: options, adapter };
-            return match RdmaTransport::bind(&device.verbs()?, options) {
-                Ok(transport) => Ok(Box::new(transport)),
-                Err(quorate_transport_rdma::StartError::Tcp(error)) => {
-                    Err(StartError::of_bind(error))
-                }
-                Err(error) => Err(StartError::Transport(io::Error::other(error))),
-            };
-        }
-
-        Ok(Box::new(TcpTransport::bind(options).map_err(StartError::of_bind)?))
-    }
-
-    /// Checks that this replica can be a passive follower, which requires an in-memory log
-    /// (decision 23, B6). The transport later verifies that fencing works on its device.
-    #[cfg(feature = "rdma")]
-    fn check_passive(&mut self) -> Result<(), StartError> {
-        use quorate_transport_rdma::proof::FenceProof;
-        if self.storage_backend != StorageBackend::Memory {
-            return Err(StartError::option(
-                "passive",
-                format!(
-                    "passive followers acknowledge writes that are only in memory, which would \
-                     weaken the durability of the `{}` storage backend: use `memory`, or turn off \
-                     `passive`",
-                    self.storage_backend
-                ),
-            ));
-        }
-
-        // Whoever supplies a custom transport is responsible for its fencing.
-        if let Network::Custom(_) = self.network {
-            return Ok(());
-        }
-        let Network::Rdma(_, adapter) = &mut self.network else {
-            return Err(StartError::option(
-                "passive",
-                "passive followers require RDMA: select the `rdma` transport, or turn off \
-                 `passive`",
-            ));
-        };
-
-        adapter.fence_proof =
-            self.directory.clone().map_or(FenceProof::Required, FenceProof::StoredIn);
-        Ok(())
-    }
-
-    #[cfg(not(feature = "rdma"))]
-    fn check_passive(&self) -> Result<(), StartError> {
-        Err(StartError::option(
-            "passive",
-            "passive followers require RDMA, which this build does not include: build with the \
-             `rdma` feature, or turn off `passive`",
-        ))
-    }
-
-    /// Always fails, because this build has no built-in transport.
-    #[cfg(not(feature = "tcp"))]
-    fn bind_transport(&self) -> Result<Box<dyn Transport>, StartError> {
-        Err(StartError::option(
-            "transport",
-            "this build does not include TCP: supply your own transport, or build with the `tcp` \
-             feature",
-        ))
     }
 }
 

@@ -49,8 +49,8 @@ fn client_port_demands_a_secret_of_the_clients_and_not_that_of_the_replicas() {
     }
 }
 
-/// Forwards the first connections on `listener` to `target`, as a NAT router would. Returns a record
-/// of the traffic.
+/// Forwards the first connections on `listener` to `target`, as a NAT router would. Returns a
+/// record of the traffic.
 fn relay(listener: TcpListener, target: SocketAddr) -> Arc<Mutex<Vec<u8>>> {
     let seen = Arc::<Mutex<Vec<u8>>>::default();
     let record = Arc::clone(&seen);

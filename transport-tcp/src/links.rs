@@ -595,7 +595,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         Ok(Dial::Idle)
     }
 
-    /// Adds TLS with certificates, if it is configured. The dialing end passes the peer's host name.
+    /// Adds TLS with certificates, if it is configured. The dialer passes the peer's host name.
     fn secure(&self, socket: Box<dyn ByteStream>, host: Option<String>) -> io::Result<Stream> {
         let mut stream = Stream::new(socket);
         if let Some(config) = self.tls.as_ref().map(Tls::config) {

@@ -578,7 +578,7 @@ pub trait Transport: Send {
     /// rejected, and told why.
     fn set_cluster(&mut self, _cluster: u64, _recovered_from: Option<u64>) {}
 
-    /// Adds `lost` to the clusters that `successor` has replaced. This replica may belong to either.
+    /// Adds `lost` to the clusters that `successor` has replaced. This replica may be in either.
     ///
     /// Returns whether the transport's handshake gives the replicas of `lost` an
     /// [`Event::Recovered`], even if they are not peers. Otherwise the caller adds them as peers,

@@ -11,9 +11,9 @@
 //! ```
 //!
 //! Each MAC covers the sender's role, the TLS session's channel binding, the hello and the
-//! challenge. Someone who takes over a stopped replica's port therefore cannot pass a client's proof
-//! on to a running replica. The client sends its proof first, so an unauthenticated connection never
-//! receives a MAC that it could use to guess the secret offline.
+//! challenge. Someone who takes over a stopped replica's port therefore cannot pass a client's
+//! proof on to a running replica. The client sends its proof first, so an unauthenticated
+//! connection never receives a MAC that it could use to guess the secret offline.
 
 use super::request::ClientOptions;
 use super::socket::Socket;

@@ -89,7 +89,7 @@ impl Running<'_> {
         }
     }
 
-    /// Stops voting and serving. Without peers, we can't draw an empty replica into the old cluster.
+    /// Stops voting and serving. Without peers, we draw no empty replica into the old cluster.
     fn withdraw(&mut self, successor: u64) {
         let cluster = self.record.cluster;
         let problem = Problem::Retired { cluster, successor };

@@ -77,8 +77,8 @@ pub struct ReplicaConfig {
     pub transport: TransportKind,
     /// Listen address for peers, if it differs from the member's `peer` address.
     pub listen_peer: Option<String>,
-    /// File containing the shared secret that replicas use to authenticate each other and to encrypt
-    /// their connections. During a rotation it holds two secrets, one per line.
+    /// File containing the shared secret that replicas use to authenticate each other and to
+    /// encrypt their connections. During a rotation it holds two secrets, one per line.
     pub secret_file: Option<PathBuf>,
     /// Allow listening on non-loopback addresses without a secret or TLS, or without any users
     /// configured.

@@ -6,9 +6,9 @@
 //! command promised to preserve. Its state machines compare their state with that ledger when they
 //! enter the new cluster.
 //!
-//! Old replicas come back while the new ones are running. Sometimes a majority of them does, and
-//! then carries on as a second cluster. Each cluster is checked against its own votes and values,
-//! so anything that leaks between the two violates an invariant.
+//! Old replicas come back while the new ones are running. After a recovery they must retire;
+//! otherwise a majority of them carries on as a second cluster. Each cluster is checked against its
+//! own votes and values, so anything that leaks between the two violates an invariant.
 
 use crate::application::Instance;
 use crate::backup::Backup;
@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{BootstrapRecord, Incarnation, Slot};
 use quorate_pmem_log::{LogOptions, LogReader, NewLog, StorageBackend, SyncSteps};
-use quorate_replica::{Durable, RecoverError, Recovery, restore_into};
+use quorate_replica::{Durable, Problem, RecoverError, Recovery, restore_into};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -460,9 +460,33 @@ impl Replacement<'_> {
             self.world.run_until(self.world.now + 20 * MS);
         }
 
+        self.await_retirement(&nodes, stays);
+
         self.exchange_with_former(&nodes);
         self.world.heal(core);
         self.world.tally.remedies.insert(Remedy::RefuseOldReplicas);
+    }
+
+    /// Checks that each old replica that dials `successor` retires, if that was recovered from the
+    /// old cluster (rule N13).
+    fn await_retirement(&mut self, nodes: &[usize], successor: usize) {
+        let is_due = |world: &World, node: usize| {
+            let status = |node: usize| Some(world.replicas[node].process.as_ref()?.node.status());
+            let (Some(old), Some(new)) = (status(node), status(successor)) else { return false };
+            old.cluster.is_some()
+                && old.cluster == new.recovered_from
+                && !matches!(old.problem, Some(Problem::Retired { .. }))
+                && world.net.lock().has_peer(node, successor)
+        };
+        let deadline = self.world.now + 10_000 * MS;
+        while self.world.violation.is_none()
+            && let Some(node) = nodes.iter().find(|node| is_due(self.world, **node))
+        {
+            if self.world.now >= deadline {
+                return self.world.fail(format!("N13: old replica {} does not retire", node + 1));
+            }
+            self.world.run_until(self.world.now + 20 * MS);
+        }
     }
 
     fn exchange_with_former(&mut self, nodes: &[usize]) {
