@@ -8,6 +8,7 @@
 //! curl 127.0.0.1:8002/jobs/take -X POST                # {"id":1,"lease":1767225630000,…}
 //! curl 127.0.0.1:8003/jobs/1/1767225630000 -X DELETE   # job 1 is done
 //! ```
+use anyhow::Context;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{delete, post};
@@ -87,10 +88,10 @@ async fn execute(client: Client, command: Command) -> Result<Json<Job>, (StatusC
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1).filter(|word| word != "init");
     let usage = "usage: jobs REPLICA [init] [HOST] [DIRECTORY]";
-    let node: u16 = arguments.next().ok_or(usage)?.parse()?;
+    let node: u16 = arguments.next().context(usage)?.parse()?;
     let host = arguments.next().unwrap_or_else(|| "127.0.0.1".into());
     let directory = arguments.next().unwrap_or_else(|| "target/jobs".into());
 

@@ -445,7 +445,7 @@ pub enum Message {
         origin: Option<Origin>,
         /// The newest protocol version that the sender supports.
         protocol: u16,
-        /// Identifies the sender's application (rule N11).
+        /// Identifies the sender's application (rule V7).
         application: Bytes,
     },
     /// Asks the member with the lowest ID to create a cluster, on behalf of the operator.
@@ -460,7 +460,7 @@ pub enum Message {
         data_channel: Incarnation,
         /// The record as encoded by [`crate::BootstrapRecord::encode`].
         document: Bytes,
-        /// Identifies the sender's application (rule N11).
+        /// Identifies the sender's application (rule V7).
         application: Bytes,
     },
     /// The address at which remote clients can reach the sender. On each connection, this is sent

@@ -125,8 +125,8 @@ impl Log {
         Self::open_by(medium, options, fresh, wake, Driver::Thread)
     }
 
-    /// Like [`Log::open_on`], but runs syncs on `executor`'s threads. Use this in a process with many
-    /// logs.
+    /// Like [`Log::open_on`], but runs syncs on `executor`'s threads. Use this in a process with
+    /// many logs.
     ///
     /// # Errors
     /// Same as [`Log::open`].

@@ -175,7 +175,7 @@ fn joining_again(host: &Host, addresses: &[String]) -> Handle {
     shard.open(Last::default()).inspect(quorate_rig::init).unwrap()
 }
 
-/// The hosts' connection belongs to no cluster, so the shards tell each other (rule N13).
+/// The hosts' connection belongs to no cluster, so the shards tell each other (rule N11).
 #[test]
 fn old_majority_of_a_recovered_shard_retires() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

@@ -5,7 +5,7 @@ use quorate_rig::loopback_addresses;
 use quorate_rig::machines::Counter;
 use quorate_shards::Host;
 
-// Rule N11.
+// Rule V7.
 #[test]
 fn directory_of_another_shard_is_refused() {
     let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

@@ -107,14 +107,14 @@ fn assert_names(text: &str, names: &[&str]) {
     assert!(names.iter().all(|name| text.contains(name)), "{text}");
 }
 
-// Rule N11.
+// Rule V7.
 #[test]
 fn directory_refuses_another_program() {
     let site = Site::new();
     assert_eq!(add(&site.start(Ledger::default()), b"abc"), 3);
     assert_names(&site.refusal(Counter::default()), &["`Ledger`", "`Counter`"]);
-    assert_names(&site.refusal(Ledger::named("queue")), &["`Ledger`", "`queue`"]);
-    assert_eq!(add(&site.start(Ledger::named("Ledger")), b"a"), 4);
+    assert_eq!(add(&site.start(Ledger::named("ledger")), b"a"), 4);
+    assert_names(&site.refusal(Ledger::named("queue")), &["`ledger`", "`queue`"]);
 }
 
 #[test]

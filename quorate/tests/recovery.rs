@@ -1,4 +1,4 @@
-//! Tests what becomes of the old replicas after a recovery from quorum loss (rule N13).
+//! Tests what becomes of the old replicas after a recovery from quorum loss (rule N11).
 
 use quorate::repair::Recovery;
 use quorate::status::Problem;

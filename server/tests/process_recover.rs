@@ -123,7 +123,7 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     assert_eq!(report.configuration.map(|it| process::voters(&it)), Some(Some(vec![3])));
     let mut client = Client::new(&cluster.address(3));
     assert!(client.words("SET after recovery").is_ok());
-    // Two replicas of the old cluster restart with their old data. They retire (rule N13).
+    // Two replicas of the old cluster restart with their old data. They retire (rule N11).
     fs::create_dir_all(directory(&cluster, 4)).expect("a disk");
     copy(&old, &directory(&cluster, 4));
     cluster.restart(2);

@@ -1,4 +1,4 @@
-//! Tells the replicas of a lost cluster that it was recovered as another one (rule N13).
+//! Tells the replicas of a lost cluster that it was recovered as another one (rule N11).
 //!
 //! The news stops a replica for good, so it can't travel in a rejection, which is sent before
 //! either end has authenticated. It is part of the first greeting instead, which the proofs of the

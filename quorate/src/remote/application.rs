@@ -1,4 +1,4 @@
-//! Keeps a client from sending requests to another application (rule N11).
+//! Keeps a client from sending requests to another application (rule V7).
 
 use super::request::Request;
 use quorate_replica::{ApplicationIdentity, Failure, Reason};

@@ -1,4 +1,4 @@
-//! Describes a typed state machine, so that a release with incompatible types is refused (rule N12).
+//! Describes a typed state machine, so that incompatible types are refused (rule V8).
 
 use super::{TypedStateMachine, shape};
 use quorate_replica::{ApplicationIdentity, MachineKind, Schema, Shape, guard};

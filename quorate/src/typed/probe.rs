@@ -15,7 +15,7 @@ const TUPLE_LENGTH_MAX: usize = 32;
 
 const NUMBERS: [u8; 2] = [1, 0];
 const BYTE_COUNTS: [usize; 7] = [0, 16, 12, 20, 32, 33, 64];
-const TEXTS: [&str; 7] = [
+const TEXTS: &[&str] = &[
     "1",
     "a",
     "2000-01-01T00:00:00Z",
@@ -23,6 +23,12 @@ const TEXTS: [&str; 7] = [
     "2000-01-01",
     "http://localhost/",
     "00000000-0000-0000-0000-000000000000",
+    "user@example.com",
+    "abcdefgh",
+    "USD",
+    "1.0.0",
+    "127.0.0.1",
+    "/",
 ];
 
 /// For each visitor, how many of our guesses it has rejected.

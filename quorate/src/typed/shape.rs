@@ -9,6 +9,7 @@
 
 use super::probe::{Found, Guesses, Run};
 use quorate_replica::{Shape, ShapeNode, ShapePart, guard};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::HashMap;
 
@@ -23,12 +24,22 @@ pub(super) fn of<T: DeserializeOwned>() -> Shape {
 }
 
 /// Also records the version of each variant.
-pub(super) fn of_command<T: DeserializeOwned>(version_of: fn(&T) -> u32) -> Shape {
-    Explorer::explore(Some(version_of))
+pub(super) fn of_command<T: Serialize + DeserializeOwned>(version_of: fn(&T) -> u32) -> Shape {
+    Explorer::explore(Some((version_of, round_trips::<T>)))
 }
 
+/// Whether `value` is read as what was written. It is not if its enum has a variant with
+/// `#[serde(skip)]` before it, which serde counts when it writes, but not when it reads.
+fn round_trips<T: Serialize + DeserializeOwned>(value: &T) -> bool {
+    let Ok(written) = super::encode(value) else { return true };
+    super::decode_all::<T>(&written).and_then(|it| super::encode(&it)).is_ok_and(|it| it == written)
+}
+
+/// Return a command's version, and whether it [`round_trips`].
+type Inspectors<T> = (fn(&T) -> u32, fn(&T) -> bool);
+
 struct Explorer<T> {
-    version_of: Option<fn(&T) -> u32>,
+    inspectors: Option<Inspectors<T>>,
     nodes: Vec<ShapeNode>,
     /// The index of each type that we have seen. A type may contain itself.
     known: HashMap<Found, usize>,
@@ -36,9 +47,9 @@ struct Explorer<T> {
 }
 
 impl<T: DeserializeOwned> Explorer<T> {
-    fn explore(version_of: Option<fn(&T) -> u32>) -> Shape {
+    fn explore(inspectors: Option<Inspectors<T>>) -> Shape {
         let (nodes, known, guesses) = Default::default();
-        let mut explorer = Self { version_of, nodes, known, guesses };
+        let mut explorer = Self { inspectors, nodes, known, guesses };
         explorer.visit(&mut Vec::new());
         Shape(explorer.nodes)
     }
@@ -56,10 +67,11 @@ impl<T: DeserializeOwned> Explorer<T> {
 
         for (position, name) in found.part_names().into_iter().enumerate() {
             path.push(position);
-            let version = if found.is_enum() { self.version_at(path) } else { None };
+            let inspected = if found.is_enum() { self.inspect(path) } else { None };
+            let (version, round_trips) = inspected.unzip();
             let node = self.visit(path);
             path.pop();
-            self.nodes[index].parts.push(ShapePart { name, node, version });
+            self.nodes[index].parts.push(ShapePart { name, node, version, round_trips });
         }
         index
     }
@@ -76,12 +88,12 @@ impl<T: DeserializeOwned> Explorer<T> {
         })
     }
 
-    /// The version of a command that contains the variant at `path`.
-    fn version_at(&mut self, path: &[usize]) -> Option<u32> {
-        let version_of = self.version_of?;
+    /// Makes up a command that contains the variant at `path`, and runs the inspectors on it.
+    fn inspect(&mut self, path: &[usize]) -> Option<(u32, bool)> {
+        let (version_of, round_trips) = self.inspectors?;
         self.attempt(|run| {
             run.completes = true;
-            run.deserialize::<T>(path).ok().map(|command| version_of(&command))
+            run.deserialize::<T>(path).ok().map(|it| (version_of(&it), round_trips(&it)))
         })
     }
 
@@ -187,12 +199,12 @@ mod tests {
 
     #[test]
     fn nested_variants_have_versions() {
-        #[derive(Deserialize)]
+        #[derive(Serialize, Deserialize)]
         enum Color {
             Red,
             Blue,
         }
-        #[derive(Deserialize)]
+        #[derive(Serialize, Deserialize)]
         enum Command {
             Paint { id: NonZeroU32, colors: Vec<Color> },
         }

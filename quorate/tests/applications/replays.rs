@@ -38,9 +38,8 @@ impl StateMachine for Careless {
 fn until_stopped(replica: &Replica) -> String {
     let handle = replica.handle().with_timeout(Duration::from_millis(300));
     let early = [Consistency::Stale, Consistency::Linearizable].map(|it| handle.query(b"", it));
-    until("the replay differs", || {
-        matches!(replica.status().problem, Some(Problem::ReplayDiffers { .. }))
-    });
+    let failure = replica.ready().wait().unwrap_err();
+    assert!(format!("{failure:?}").contains("raise the application version"), "{failure}");
     for query in early {
         // A stale query may still see the state before the replay.
         assert!(query.wait().ok().is_none_or(|sum| sum[0] == 0));

@@ -1,4 +1,4 @@
-//! Tests releases of a typed state machine whose types have changed (rule N12).
+//! Tests releases of a typed state machine whose types have changed (rule V8).
 
 use super::{Site, assert_names};
 use quorate::{Client, Consistency, Failure, Typed, TypedClient};
@@ -76,6 +76,7 @@ commands!(reordered, 1, { Deposit { to: u8, amount: u64 }, Audit });
 commands!(retyped, 1, { Deposit { amount: i64, to: u8 }, Audit });
 commands!(lost_variant, 1, { Deposit { amount: u64, to: u8 } });
 commands!(reordered_variants, 1, { Audit, Deposit { amount: u64, to: u8 } });
+commands!(skipped, 1, { #[serde(skip)] #[expect(dead_code, reason = "only its place matters")] Local, Deposit { amount: u64, to: u8 }, Audit });
 commands!(no_version, 1, { Deposit { amount: u64, to: u8 }, Audit, Close });
 commands!(no_version_of, 2, { Deposit { amount: u64, to: u8 }, Audit, Close });
 state!(lost_in_state, 1, { balance: u64 });
@@ -103,7 +104,7 @@ macro_rules! balance {
     }};
 }
 
-// Rule N12.
+// Rule V8.
 #[test]
 fn careless_changes_are_refused() {
     let site = site();
@@ -121,6 +122,7 @@ fn careless_changes_are_refused() {
         retyped: "from u64 to i64",
         lost_variant: "`Command` has lost the variant `Audit`",
         reordered_variants: "`Audit` before `Deposit`",
+        skipped: "`serde(skip)`",
         no_version: "`Close` without a new version",
         no_version_of: "`version_of` returns 1",
         lost_in_state: "`Bank` has lost the field `owners`",

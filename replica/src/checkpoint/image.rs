@@ -76,7 +76,7 @@ pub(crate) struct Preamble {
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
     pub(crate) parts: SplitBatch,
-    /// The encoded identity of the application (rule N11).
+    /// The encoded identity of the application (rule V7).
     pub(crate) application: Option<Bytes>,
 }
 

@@ -151,6 +151,10 @@ pub enum Reason {
         "this replica's state machine failed; try another replica, and check this one's status"
     )]
     StateMachineFailed,
+    /// From [`crate::Handle::ready`]: replaying the log gave other replies than before the restart.
+    /// The text says what to do.
+    #[error("{0}")]
+    ReplayDiffers(String),
     /// The query panicked or returned this error. Nothing else is affected, and a remote client
     /// does not retry the query on another replica.
     #[error("the query failed: {0}")]

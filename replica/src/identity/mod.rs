@@ -1,8 +1,8 @@
-//! Identifies the application that stored data, a peer or a client belongs to (rule N11).
+//! Identifies the application that stored data, a peer or a client belongs to (rule V7).
 //!
 //! An application that declares no name is known by its state machine's kind and type name. Such a
-//! name is only a guess, so it ignores module paths and wrappers, and a release with a new
-//! application version may change it.
+//! name is only a guess, so it ignores module paths and wrappers. A release may declare another one
+//! if it keeps the type's name, or change the type's name if it has a new application version.
 
 pub(crate) mod schema;
 pub(crate) mod stored;
@@ -40,9 +40,9 @@ pub enum MachineKind {
 /// What a release of an application says about itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ApplicationIdentity {
-    /// The declared name, or else the names in the state machine's type, separated by slashes.
-    name: String,
-    is_declared: bool,
+    declared_name: Option<String>,
+    /// The names in the state machine's type, separated by slashes. Empty if they are unknown.
+    type_names: String,
     kind: MachineKind,
     /// The release's newest application version.
     newest_version: u32,
@@ -100,9 +100,9 @@ impl ApplicationIdentity {
         type_name: &str,
         newest_version: u32,
     ) -> Self {
-        let name = declared_name.map_or_else(|| own_type_names(type_name), str::to_owned);
-        let is_declared = declared_name.is_some();
-        Self { name, is_declared, kind, newest_version, shard: None, schema: None }
+        let (declared_name, type_names) =
+            (declared_name.map(Into::into), own_type_names(type_name));
+        Self { declared_name, type_names, kind, newest_version, shard: None, schema: None }
     }
 
     /// The identity of `machine`, whose type is `type_name`.
@@ -120,7 +120,7 @@ impl ApplicationIdentity {
     /// The declared name, or else the one that is derived from the state machine's type.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.name
+        self.declared_name.as_ref().unwrap_or(&self.type_names)
     }
 
     /// Encodes the identity for a handshake or a backup.
@@ -187,20 +187,24 @@ impl ApplicationIdentity {
 
     /// Whether this can be a release of the same application as `earlier`.
     fn may_succeed(&self, earlier: &Self) -> bool {
-        if self.name == earlier.name && (self.is_declared || earlier.is_declared) {
-            return true;
+        let is_same_kind = self.kind == earlier.kind;
+        let is_same_type =
+            is_same_kind && (self.has_type_names_of(earlier) || earlier.has_type_names_of(self));
+        let is_unknown = is_same_kind && earlier.name().is_empty();
+        match (&self.declared_name, &earlier.declared_name) {
+            (Some(own), Some(theirs)) => own == theirs,
+            (None, None) => {
+                let is_new_release = is_same_kind && self.newest_version != earlier.newest_version;
+                is_same_type || is_unknown || is_new_release
+            }
+            _ => is_same_type || is_unknown || self.name() == earlier.name(),
         }
-        if earlier.is_declared || self.kind != earlier.kind {
-            return false;
-        }
-        let is_wrapped = !self.is_declared
-            && !self.name.is_empty()
-            && (self.has_type_names_of(earlier) || earlier.has_type_names_of(self));
-        earlier.name.is_empty() || is_wrapped || self.newest_version != earlier.newest_version
     }
 
+    /// Whether our type is `other`'s, or wraps it.
     fn has_type_names_of(&self, other: &Self) -> bool {
-        other.name.split('/').all(|name| self.name.split('/').any(|own| own == name))
+        let has_name = |name| self.type_names.split('/').any(|own| own == name);
+        !other.type_names.is_empty() && other.type_names.split('/').all(has_name)
     }
 
     fn other_application(&self, other: &Self, subject: &str, own: &str) -> ApplicationMismatch {
@@ -208,13 +212,13 @@ impl ApplicationIdentity {
             "{subject} belongs to {other}, but {own} is {self}. Check the program, the path and \
              the addresses"
         );
-        if self.kind == other.kind && !other.name.is_empty() {
+        if self.kind == other.kind && !other.name().is_empty() {
             let setting = match self.kind {
                 MachineKind::Typed => "the constant `APPLICATION_NAME`",
                 MachineKind::C | MachineKind::DurableC => "`application_name`",
                 _ => "the method `application_name`",
             };
-            let name = &other.name;
+            let name = other.name();
             text +=
                 &format!(". If you have only renamed it, keep the name \"{name}\" with {setting}");
         }
@@ -250,7 +254,7 @@ impl fmt::Display for ApplicationIdentity {
             MachineKind::DurableC => "an on-disk C or C++ state machine",
             MachineKind::Server => "the Quorate server",
         };
-        match self.name.as_str() {
+        match self.name() {
             "" => write!(f, "an unnamed application ({kind})"),
             name => write!(f, "`{name}` ({kind})"),
         }
@@ -292,16 +296,18 @@ mod tests {
         }
     }
 
-    // Rule N11.
+    // Rule V7.
     #[test]
     fn later_releases_may_use_the_data() {
         let bank = guessed(Raw, "app::Bank", 1);
+        let named_bank = ApplicationIdentity::new(Raw, Some("ledger"), "app::Bank", 1);
         for (earlier, later) in [
             (&bank, guessed(Raw, "renamed::module::Bank", 1)),
             (&bank, guessed(Raw, "app::Metered<app::Bank>", 1)),
             (&bank, guessed(Raw, "app::Ledger", 2)),
             (&bank, declared(Raw, "Bank", 1)),
-            (&bank, declared(Raw, "ledger", 2)),
+            (&bank, named_bank.clone()),
+            (&named_bank, bank.clone()),
             (&guessed(C, "", 1), declared(C, "ledger", 1)),
             (&declared(C, "ledger", 1), declared(Raw, "ledger", 1)),
         ] {
@@ -310,7 +316,7 @@ mod tests {
         }
     }
 
-    // Rule N11.
+    // Rule V7.
     #[test]
     fn other_programs_are_refused_with_both_names() {
         let (bank, server) = (guessed(Raw, "app::Bank", 1), ApplicationIdentity::of_server(2));
@@ -318,6 +324,7 @@ mod tests {
             (&bank, guessed(Raw, "app::Counter", 1)),
             (&bank, guessed(Typed, "app::Bank", 1)),
             (&bank, guessed(C, "", 2)),
+            (&bank, declared(Raw, "ledger", 2)),
             (&bank, server.clone()),
             (&server, guessed(C, "", 1)),
             (&declared(C, "ledger", 1), guessed(C, "", 2)),

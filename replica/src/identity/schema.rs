@@ -1,5 +1,5 @@
 //! The types of a typed state machine, and the changes to them that keep stored data readable (rule
-//! N12).
+//! V8).
 //!
 //! Values are encoded by position, so the only safe change is a new variant at the end of an enum.
 //! Type names are not encoded and may change, but field and variant names may not: a renamed field
@@ -44,6 +44,9 @@ pub struct ShapePart {
     /// For a variant, what `version_of` returns for a command that contains it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
+    /// For a variant, whether a command that contains it is read as it was written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub round_trips: Option<bool>,
 }
 
 /// Compares two releases, each with its newest version. The error says what has changed in the
@@ -123,6 +126,11 @@ impl<'a> Comparison<'a> {
                 _ => format!("{} `{}` of {owner}", new.part_noun(), new_part.name),
             };
             self.nodes(old_part.node, new_part.node, &place)?;
+            if (old_part.round_trips, new_part.round_trips) == (Some(true), Some(false)) {
+                return Err(format!(
+                    "{place} is no longer read as it is written, perhaps because of `serde(skip)`"
+                ));
+            }
         }
         Ok(())
     }
@@ -130,11 +138,11 @@ impl<'a> Comparison<'a> {
     /// Whether `new` is another type that both releases have, and not `old` under a new name.
     fn is_swapped(&self, old: &ShapeNode, new: &ShapeNode) -> bool {
         let is_in = |shape: &Shape, name: &str| shape.0.iter().any(|node| node.name == name);
-        old.name != new.name
-            && !old.name.is_empty()
-            && !new.name.is_empty()
-            && old.kind == "newtype"
+        let is_renamed = old.name != new.name && !old.name.is_empty() && !new.name.is_empty();
+        // Merging two structs with the same fields is harmless, whereas newtypes exist to differ.
+        is_renamed
             && is_in(self.old, &new.name)
+            && (old.kind == "newtype" || is_in(self.new, &old.name))
     }
 
     /// Compares the names of the fields or variants of `owner`.

@@ -1,7 +1,7 @@
-//! The file in which a data directory names its application (rule N11).
+//! The file in which a data directory names its application (rule V7).
 
 use super::{ApplicationIdentity, ApplicationMismatch, unnamed};
-use crate::checkpoint::read_preamble;
+use crate::checkpoint::{Preamble, read_preamble};
 use crate::node::NodeError;
 use crate::offline::restore::NO_CLUSTER;
 use crate::options::NodeOptions;
@@ -9,7 +9,7 @@ use crate::state::guard::guard_io;
 use crate::state::state_machine::AnyStateMachine;
 use crate::state::version::{UnsupportedVersion, supported_versions};
 use quorate_consensus::Configuration;
-use quorate_pmem_log::{CheckpointStore, LogReader, Medium, SideFile};
+use quorate_pmem_log::{LogReader, Medium, SideFile};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
@@ -88,25 +88,28 @@ pub fn check_directory(
     let (supported, mut own) = guard_io(describe).map_err(NodeError::StateMachine)?;
     own.shard = options.internal.shard;
 
+    let check_version = |needed| match needed > supported.newest {
+        true => Err(UnsupportedVersion { needed, supported }.into()),
+        false => Ok(()),
+    };
+
     let Some(stored) = StoredIdentity::read(&**medium)? else {
         // Opening the log will report what is wrong with it.
         let Ok(log) = LogReader::open_on(Arc::clone(medium)) else { return Ok(()) };
-        return Ok(check_contents(&log, &own, machine).map(drop)?);
+        check_contents(&log, &own, machine)?;
+        let Some((preamble, _)) = newest_checkpoint(&log) else { return Ok(()) };
+        return check_version(preamble.head.application_version());
     };
     stored.check(&own, &**medium)?;
-
-    let StoredIdentity { active_version: needed, active_protocol: active, .. } = stored;
-    if active > options.protocol {
-        return Err(NodeError::Protocol { active, supported: options.protocol });
+    if stored.active_protocol > options.protocol {
+        let (active, supported) = (stored.active_protocol, options.protocol);
+        return Err(NodeError::Protocol { active, supported });
     }
-    if needed > supported.newest {
-        return Err(UnsupportedVersion { needed, supported }.into());
-    }
-    Ok(())
+    check_version(stored.active_version)
 }
 
-/// Like [`check_directory`], for an offline tool, which accepts any shard. Returns the identity that
-/// the tool's backups get.
+/// Like [`check_directory`], for an offline tool, which accepts any shard. Returns the identity
+/// that the tool's backups get.
 pub(crate) fn check_log(
     log: &LogReader,
     machine: &dyn AnyStateMachine,
@@ -127,14 +130,7 @@ fn check_contents(
     machine: &dyn AnyStateMachine,
 ) -> Result<Option<ApplicationIdentity>, ApplicationMismatch> {
     let subject = subject(&**log.medium());
-    let newest = |store: CheckpointStore| {
-        store.installed().iter().rev().find_map(|checkpoint| {
-            let mut image = store.reader(checkpoint).ok()?;
-            let preamble = read_preamble(&mut image).ok()?;
-            Some((preamble, unnamed::read_prefix(&mut image).ok()?))
-        })
-    };
-    let Some((preamble, prefix)) = log.checkpoints().ok().and_then(newest) else {
+    let Some((preamble, prefix)) = newest_checkpoint(log) else {
         unnamed::check_first_commands(log, own, &subject)?;
         return unnamed::check_decodable(log, own, machine, &subject).map(|()| None);
     };
@@ -149,6 +145,16 @@ fn check_contents(
         own.check_shard("this", &writer, &subject)?;
     }
     Ok(Some(writer))
+}
+
+/// The preamble of the newest readable checkpoint, and the first bytes of its state.
+fn newest_checkpoint(log: &LogReader) -> Option<(Preamble, Vec<u8>)> {
+    let store = log.checkpoints().ok()?;
+    store.installed().iter().rev().find_map(|checkpoint| {
+        let mut image = store.reader(checkpoint).ok()?;
+        let preamble = read_preamble(&mut image).ok()?;
+        Some((preamble, unnamed::read_prefix(&mut image).ok()?))
+    })
 }
 
 /// Checks a checkpoint or a backup, given the identity in it and the first bytes of its state.

@@ -538,6 +538,7 @@ impl Node {
     /// Fails all requests when the replica's thread exits.
     pub(crate) fn stop(&mut self) {
         if let Some(mut running) = self.running() {
+            running.follow_activation();
             running.record_replies();
         }
         let Parts { clients, checkpoints, inbox, env, .. } = &mut self.parts;

@@ -1,5 +1,5 @@
 //! Keeps the data directory's format and its record of the application in step with the active
-//! versions (rules N11 and V6).
+//! versions (rules V6 and V7).
 
 use crate::identity::stored::StoredIdentity;
 use crate::identity::{ApplicationIdentity, ApplicationMismatch};

@@ -1,4 +1,4 @@
-//! Stops a replica for good once it hears that its cluster was recovered as another one (rule N13).
+//! Stops a replica for good once it hears that its cluster was recovered as another one (rule N11).
 //!
 //! Otherwise a majority of the old replicas that comes back would serve next to the new cluster.
 //! The replica keeps its data, which may hold writes that the recovery has lost. It also keeps

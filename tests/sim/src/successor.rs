@@ -468,7 +468,7 @@ impl Replacement<'_> {
     }
 
     /// Checks that each old replica that dials `successor` retires, if that was recovered from the
-    /// old cluster (rule N13).
+    /// old cluster (rule N11).
     fn await_retirement(&mut self, nodes: &[usize], successor: usize) {
         let is_due = |world: &World, node: usize| {
             let status = |node: usize| Some(world.replicas[node].process.as_ref()?.node.status());
@@ -483,7 +483,7 @@ impl Replacement<'_> {
             && let Some(node) = nodes.iter().find(|node| is_due(self.world, **node))
         {
             if self.world.now >= deadline {
-                return self.world.fail(format!("N13: old replica {} does not retire", node + 1));
+                return self.world.fail(format!("N11: old replica {} does not retire", node + 1));
             }
             self.world.run_until(self.world.now + 20 * MS);
         }

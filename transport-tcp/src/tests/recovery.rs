@@ -1,4 +1,4 @@
-//! How the replicas of a lost cluster hear of its recovery (rule N13).
+//! How the replicas of a lost cluster hear of its recovery (rule N11).
 
 use super::tls::{OTHER, REPLICA, tls};
 use super::{A, B, Running, options, until};

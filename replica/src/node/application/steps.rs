@@ -230,11 +230,16 @@ impl Running<'_> {
         // Must precede the replies, see `Handle::applied_slot`.
         self.note_applied(slot);
 
+        let now = self.parts.env.now();
+        let digest = self.parts.application.summary().digest;
+        self.parts.divergence.digests.push(Sample { slot, digest }, now);
+        if self.parts.replay_check.take_turn(now) {
+            self.record_replies();
+        }
+
         let Parts { application, checkpoints, clients, divergence, env, metrics, time, .. } =
             self.parts;
-        let now = env.now();
         checkpoints.replay_time().end_slot(now.since(started_at), || env.precise_now());
-        divergence.digests.push(Sample { slot, digest: application.summary().digest }, now);
         metrics.sample(&[Stage::Applied], self.core, env);
 
         let at = Moment { now, stamp_ms: time.at(now) };

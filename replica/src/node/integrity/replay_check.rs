@@ -7,7 +7,7 @@
 use crate::state::digests::Sample;
 use crate::status::Problem;
 use bytes::Buf;
-use quorate_consensus::Slot;
+use quorate_consensus::{Nanos, Slot};
 use quorate_pmem_log::{Durability, Log, Medium, SideFile};
 use std::io;
 
@@ -16,6 +16,10 @@ const FILE_NAME: &str = "replies";
 /// The file holds this number, the cluster's ID, and two pairs of a slot and its digest, each a
 /// little-endian u64. A release ignores a format that it doesn't know, and starts a new file.
 const FORMAT: u64 = 1;
+
+/// A newly applied slot is recorded at once, unless the last one was recorded more recently than
+/// this. It is then left to the periodic checks, so that a busy replica pays next to nothing.
+const RECORD_INTERVAL: Nanos = Nanos::from_millis(1);
 
 /// The digests that the replay must still reproduce, and the file that gets the next ones.
 #[derive(Default)]
@@ -27,6 +31,8 @@ pub(crate) struct ReplayCheck {
     file: Option<SideFile>,
     /// What the file holds.
     written: [Sample; 2],
+    /// When the next slot may be recorded at once.
+    prompt_from: Nanos,
 }
 
 impl ReplayCheck {
@@ -46,7 +52,7 @@ impl ReplayCheck {
                 let mut expected: Vec<Sample> = written.into_iter().rev().collect();
                 expected.retain(|sample| sample.slot > Slot::ZERO);
                 expected.dedup();
-                Self { expected, verified: Slot::ZERO, file: Some(file), written }
+                Self { expected, file: Some(file), written, ..Self::default() }
             }
             Err(error) => {
                 let path = medium.path(FILE_NAME);
@@ -93,6 +99,16 @@ impl ReplayCheck {
     pub(crate) fn on_state_replaced(&mut self, slot: Slot) {
         self.expected.retain(|sample| sample.slot > slot);
         self.verified = slot;
+    }
+
+    /// Whether to record a slot that is applied `now`.
+    #[inline]
+    pub(crate) fn take_turn(&mut self, now: Nanos) -> bool {
+        let is_turn = self.file.is_some() && now >= self.prompt_from;
+        if is_turn {
+            self.prompt_from = now + RECORD_INTERVAL;
+        }
+        is_turn
     }
 
     /// Records `samples` for the next start, unless the previous ones are still needed.

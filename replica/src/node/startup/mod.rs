@@ -529,7 +529,7 @@ impl Node {
         }
     }
 
-    /// Rejects `peer` unless it runs this application (rule N11). Returns whether it does.
+    /// Rejects `peer` unless it runs this application (rule V7). Returns whether it does.
     pub(crate) fn accept_application(&mut self, peer: NodeId, application: &[u8]) -> bool {
         let node = self.parts.env.options.internal.node;
         let Err(mismatch) = self.parts.ownership.check_peer(node, peer, application) else {
@@ -565,7 +565,7 @@ impl Node {
         }
         let Running { parts, record: ours, .. } = running;
         if ours.cluster != theirs.cluster {
-            // The rejection may overtake our identification, which an old replica needs (rule N13).
+            // The rejection may overtake our identification, which an old replica needs (rule N11).
             let application = parts.ownership.for_handshakes();
             parts.links.post_bootstrap_record(from, ours.encode(), application);
             return parts.reject_peer(from, rejection(ours, &theirs));
