@@ -106,5 +106,5 @@ pub use paxos::{
 pub use payload::{Payload, ReplyPayload};
 pub use role::RoleName;
 pub use settings::Settings;
-pub use types::{Ballot, Entry, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};
+pub use types::{Ballot, Entry, FirstRound, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};
 pub use version::{PROTOCOL_FIRST, PROTOCOL_NAMED_DATA, PROTOCOL_NEWEST, Versions};

@@ -51,6 +51,17 @@ impl Ballot {
     }
 }
 
+/// Where the rounds of a replica's own ballots begin (rule N14).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FirstRound {
+    /// Above the rounds that it has seen, as usual.
+    Any,
+    /// Also above this round.
+    Above(u64),
+    /// It must not campaign until it knows.
+    Unknown,
+}
+
 /// A position in the log, starting at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]

@@ -2,13 +2,15 @@
 
 use bytes::BytesMut;
 use quorate_consensus::{Nanos, NodeId};
+use quorate_pmem_log::{LogOptions, StorageBackend, open_medium};
 use quorate_replica::{
-    Clock, Consistency, Context, Handle, LeaderEligibility, Node, Pending, Problem, Runner,
-    StateMachine,
+    CheckpointView, Clock, Consistency, Context, Handle, LeaderEligibility, Node, Pending, Problem,
+    Runner, StateMachine,
 };
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -351,4 +353,74 @@ fn a_failure_in_set_time_back_takes_the_replica_out_of_service() {
         stepped.turns(100);
         assert!(stepped.node.status().unhealthy_reason().contains("injected"));
     }
+}
+
+/// Can be backed up, unlike [`Stamps`].
+struct Stateless;
+
+impl StateMachine for Stateless {
+    fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+        Some(CheckpointView::new(|_| Ok(())))
+    }
+
+    fn restore(&mut self, _: &mut dyn io::Read, _: u32) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Runs a sole voter in `directory` with a clock that starts at `wall_ms`. Returns the round of its
+/// ballot, and a backup.
+fn lead(directory: &Path, wall_ms: u64) -> (u64, Vec<u8>) {
+    let mut start = Start::of(NodeId(1));
+    start.options.internal.contacts = vec![NodeId(1)];
+    // The seed gives the session ID, and the backup remembers the earlier ones.
+    start.options.internal.seed = wall_ms + 2;
+    start.medium = open_medium(StorageBackend::Emulated, directory).unwrap();
+    let node = start.node(MemoryNetwork::new(1).endpoint(NodeId(1), &[]), Stateless);
+    let handle = node.handle().with_timeout(Duration::from_secs(3_600));
+    let worker = node.checkpoint_steps();
+    let mut stepped = Stepped { node, now: Nanos(0), wall_ms };
+    let client = std::thread::spawn(move || {
+        handle.ready().wait().unwrap();
+        handle.propose(b"1").wait().unwrap();
+        let mut backup = Vec::new();
+        handle.backup(&mut backup).unwrap();
+        (handle.status().ballot.round, backup)
+    });
+    quorate_rig::until("a backup", || {
+        stepped.turns(20);
+        worker.step();
+        client.is_finished()
+    });
+    client.join().unwrap()
+}
+
+// Rule N14.
+#[test]
+fn ballots_rise_across_restores() {
+    const HOUR_MS: u64 = 3_600_000;
+    let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let restore = |name: &str, backup: &[u8], wall_ms| {
+        let directory = home.path().join(name);
+        let medium = StorageBackend::Emulated;
+        let log = LogOptions {
+            directory: directory.clone(),
+            medium,
+            node: NodeId(1),
+            segment_bytes: Start::of(NodeId(1)).segment_bytes,
+        };
+        quorate_replica::restore(backup, &[log], || 7).unwrap();
+        lead(&directory, wall_ms)
+    };
+
+    let (original, backup) = lead(&home.path().join("original"), 1_000 * HOUR_MS);
+    let (first, _) = restore("first", &backup, 1_001 * HOUR_MS);
+    let (second, backup) = restore("second", &backup, 1_002 * HOUR_MS);
+    let (without_clock, _) = restore("third", &backup, 0);
+    let rounds = [original, first, second, without_clock];
+    assert!(rounds.is_sorted_by(|earlier, later| earlier < later), "{rounds:?}");
 }

@@ -56,7 +56,8 @@ impl Election<'_> {
         }
         self.state.role = Role::Follower;
         if !self.state.may_campaign() {
-            let reason = if self.state.eligibility.may_lead {
+            let eligibility = &self.state.eligibility;
+            let reason = if eligibility.may_lead && eligibility.knows_first_round {
                 "it is not a voter, or it may have lost votes or membership changes"
             } else {
                 "it is not eligible, or its log or state machine is not ready"

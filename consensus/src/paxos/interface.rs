@@ -1,11 +1,13 @@
 //! The [`Paxos`] methods that involve only one component of the protocol, and simply delegate to
 //! it. Events that involve several components are in `mod.rs`.
 
+use super::timers::FIRST_ROUND_MAX;
 use super::{Change, Gap, LogRead, Paxos, ReadReady, ReconfigurationError, Repair, TransferError};
 use crate::role::Role;
 use crate::trace::trace;
 use crate::{
-    Accept, Ballot, Configuration, Configurations, Entry, Incarnation, Nanos, NodeId, Slot, Value,
+    Accept, Ballot, Configuration, Configurations, Entry, FirstRound, Incarnation, Nanos, NodeId,
+    Slot, Value,
 };
 use alloc::vec::Vec;
 
@@ -235,6 +237,14 @@ impl Paxos {
     pub fn transfer(&mut self, now: Nanos, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         self.wake_up(now);
         self.leadership_transfer().begin_transfer(to, false)
+    }
+
+    /// Sets where the rounds of this replica's future ballots begin (rule N14).
+    pub fn set_first_round(&mut self, first: FirstRound) {
+        self.state.eligibility.knows_first_round = first != FirstRound::Unknown;
+        if let FirstRound::Above(round) = first {
+            self.timers.election.observe_round(round.min(FIRST_ROUND_MAX));
+        }
     }
 
     /// Sets whether this replica is allowed to lead. If not, it hands over leadership and stops

@@ -99,6 +99,7 @@ impl State {
                 log_failed: false,
                 may_lead: true,
                 has_diverged: false,
+                knows_first_round: true,
             },
             acceptor: Acceptor::restore(promised, commit_slot, window, settings.trace.clone()),
             commit_slot,
@@ -177,6 +178,8 @@ pub(super) struct Eligibility {
     pub(super) may_lead: bool,
     /// Whether the state machine differs from the majority's (rule D2).
     pub(super) has_diverged: bool,
+    /// Whether it knows where its rounds begin (rule N14).
+    pub(super) knows_first_round: bool,
 }
 
 /// What a corrupt log knows about its own contents. Its promise is always intact.

@@ -230,6 +230,7 @@ impl State {
         self.configurations.at(self.commit_slot.next()).votes(node, incarnation)
             && self.knows_all_votes()
             && self.eligibility.may_lead
+            && self.eligibility.knows_first_round
             && self.is_membership_history_complete()
     }
 }

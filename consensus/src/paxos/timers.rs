@@ -28,13 +28,17 @@ const DOUBLINGS_MAX: u32 = 5;
 /// elections.
 const ROUND_STEP_MAX: u64 = 1 << 20;
 
+/// The highest round that a cluster can begin with (rule N14). As milliseconds since 1970, this is
+/// in the year 4199.
+pub(super) const FIRST_ROUND_MAX: u64 = 1 << 46;
+
 /// Refuses rounds that are far ahead of ours (rule E13).
 ///
 /// Rounds have 48 bits and never decrease, so a single promise of the last round would make further
 /// elections impossible. A fixed distance from our own round would not work either, because it
 /// would lock out a replica that was offline while the others moved on. Instead, the limit moves
 /// toward a refused round by one step per heartbeat. With the default timers, an attacker would
-/// need 77 days without a pause to reach the last round.
+/// need 58 days without a pause to reach the last round.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RoundLimit {
     limit: u64,
@@ -44,7 +48,7 @@ pub(super) struct RoundLimit {
 
 impl RoundLimit {
     pub(super) fn above(round: u64) -> Self {
-        Self { limit: round + ROUND_STEP_MAX, requested: 0 }
+        Self { limit: round.max(FIRST_ROUND_MAX) + ROUND_STEP_MAX, requested: 0 }
     }
 
     /// Whether an event with this round may be processed. If not, we treat it as lost.
@@ -266,7 +270,7 @@ mod tests {
             rounds.on_heartbeat();
             is_admitted
         };
-        let far = 3 * ROUND_STEP_MAX;
+        let far = FIRST_ROUND_MAX + 3 * ROUND_STEP_MAX;
         let admitted = [8, far, far, far, Ballot::ROUND_MAX, 9].map(is_followed);
         assert_eq!(admitted, [true, false, false, true, false, true]);
     }

@@ -57,7 +57,8 @@ impl Handle {
 }
 
 impl Leadership {
-    /// The fencing token: every later leadership in this cluster has a higher ballot.
+    /// The fencing token: every later leadership has a higher ballot. That includes a cluster that
+    /// is restored or recovered from this one, unless a majority of its clocks are behind.
     #[must_use]
     pub fn ballot(&self) -> Ballot {
         self.ballot

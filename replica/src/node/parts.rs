@@ -101,5 +101,6 @@ impl Running<'_> {
     pub(crate) fn report_application(&mut self) {
         let Parts { application, env, divergence, log, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
+        self.report_first_round();
     }
 }

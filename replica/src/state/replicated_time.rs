@@ -68,6 +68,11 @@ impl ReplicatedTime {
         self.majority.is_none() || now.since(self.adjusted_at) >= Nanos::MILLISECOND
     }
 
+    /// Whether the time is based on a majority of the voters' clocks.
+    pub(crate) fn has_majority(&self) -> bool {
+        self.majority.is_some()
+    }
+
     /// Adopts the total amount by which the applied resets have set time back. After a new reset,
     /// the next adjustment starts from the newest timestamp, because this replica may have followed
     /// wrong clocks further than the leader did.

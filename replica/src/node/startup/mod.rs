@@ -2,6 +2,7 @@
 
 pub(super) mod bootstrap;
 pub(super) mod error;
+mod first_round;
 
 use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
 use crate::client::outcome::Reason;
@@ -235,6 +236,7 @@ impl Parts {
         let mut running = Running { parts: self, core: &mut core, record: &record };
         running.record_log_start();
         running.restore_divergence();
+        running.report_first_round();
         running.resume();
         running.restore_retirement();
         Ok(Phase::Running { core: Box::new(core), record })
