@@ -6,6 +6,7 @@ use quorate::{
 };
 use quorate_rig::loopback_addresses;
 use serde::{Deserialize, Serialize};
+use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -183,4 +184,38 @@ fn a_command_is_described_by_its_variant_and_never_by_its_contents() {
     let describe = Typed::new(Sum::<1>(0)).default_describer().unwrap();
     assert_eq!(describe(&Typed::<Sum<1>>::encode_command(&Command::Add(1234)).unwrap()), "Add");
     assert_eq!(describe(b"Hunter2"), "");
+}
+
+/// A state that every replica serializes in another order.
+#[derive(Clone, Serialize, Deserialize)]
+struct Groups(HashMap<u32, HashSet<u32>>);
+
+impl TypedStateMachine for Groups {
+    type Command = ();
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: &TypedContext<Self>, (): ()) {}
+
+    fn query(&self, _: &TypedContext<Self>, (): ()) {}
+}
+
+/// Replica 3 has one more element. It is only outvoted if the other two agree (rule D4).
+#[test]
+fn hashed_states_are_compared_by_default() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let addresses = loopback_addresses(3);
+    let replicas = [1, 2, 3].map(|node| {
+        let members = |group| (0..group + u32::from(node == 3 && group == 7)).collect();
+        let groups = Groups((0..30).map(|group| (group, members(group))).collect());
+        let builder = Replica::builder(node).members(&addresses).segment_bytes(64 << 10);
+        let builder = builder.directory(directory.path().join(node.to_string()));
+        builder.start(Typed::new(groups)).inspect(crate::init).unwrap()
+    });
+    replicas.iter().for_each(|replica| replica.ready().wait().unwrap());
+    replicas[0].handle().checkpoint().wait().unwrap();
+    quorate_rig::until("only replica 3 has diverged", || {
+        replicas.each_ref().map(|replica| replica.status().diverged) == [false, false, true]
+    });
 }

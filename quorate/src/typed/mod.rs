@@ -11,6 +11,7 @@
 //! A format with field names, such as CBOR, would not help. An old binary would silently ignore
 //! unknown fields and diverge.
 
+mod digest;
 mod identity;
 mod limits;
 mod probe;
@@ -50,8 +51,8 @@ const REFUSED: u8 = 1;
 ///
 /// Every replica applies the same commands in the same order, and must end up in the same state.
 /// Don't read the clock (use [`Context::time_ms`] instead), generate random numbers, or iterate in
-/// hash order. Prefer `BTreeMap` to `HashMap`, because equal states must serialize to equal bytes.
-/// The `quorate-test` crate checks all of this for you.
+/// hash order. The `quorate-test` crate checks all of this for you. It also requires equal states
+/// to serialize to equal bytes, so prefer `BTreeMap` to `HashMap`.
 ///
 /// # Limits
 ///
@@ -112,13 +113,13 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// See [`StateMachine::application_name`].
     const APPLICATION_NAME: Option<&'static str> = None;
 
-    /// Whether replicas compare their entire states at checkpoints to detect divergence (see
-    /// `StateMachine::checkpoint_format`).
+    /// Whether replicas compare their entire states at checkpoints to detect divergence. A replica
+    /// whose state differs stops serving.
     ///
-    /// Enable this only if equal states always serialize to the same bytes in all releases
-    /// with the same newest version. If they don't, as with a `HashMap`, the comparison takes
-    /// healthy replicas out of service.
-    const COMPARES_STATES: bool = false;
+    /// The comparison covers what [`to_checkpoint`](Self::to_checkpoint) writes, and ignores the
+    /// order of the elements in maps, sets and lists. Turn it off only if checkpoints contain
+    /// something else that may differ between healthy replicas.
+    const COMPARES_STATES: bool = true;
 
     /// Applies a committed command.
     fn apply(&mut self, context: &TypedContext<Self>, command: Self::Command) -> Self::Reply;
@@ -249,6 +250,7 @@ fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
 pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let mut bytes = BytesMut::new();
     put_value(value, &mut bytes)?;
+    digest::on_encoded(value, &bytes);
     Ok(bytes.into())
 }
 
@@ -445,7 +447,11 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
     fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
         let machine = self.machine.clone();
         let version = version.max(self.version_min);
-        Some(CheckpointView::new(move |out| write_checkpoint(machine, version, out)))
+        Some(CheckpointView::with_digest(
+            machine,
+            move |machine, out| write_checkpoint(machine, version, out),
+            move |machine| digest::of_state(machine, version),
+        ))
     }
 
     fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {

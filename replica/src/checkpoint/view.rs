@@ -12,19 +12,26 @@
 use super::image::IMAGE_PIECE_BYTES;
 use crate::state::guard::{discard, guard_io};
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
 type WriteState = dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send;
+/// Returns the format of a digest, and the digest.
+type DigestState = dyn FnOnce() -> io::Result<(u32, u64)> + Send;
 
 /// A snapshot of the state at one slot, to be written as a checkpoint. See
 /// [`crate::StateMachine::checkpoint`].
-pub struct CheckpointView(Option<Box<WriteState>>);
+pub struct CheckpointView {
+    write: Option<Box<WriteState>>,
+    digest: Option<Box<DigestState>>,
+}
 
 impl CheckpointView {
     /// A view without contents, which needs no thread.
-    pub(crate) const EMPTY: Self = Self(None);
+    pub(crate) const EMPTY: Self = Self { write: None, digest: None };
 
     /// Creates a view that is serialized by `write`. The closure is called at most once, on another
     /// thread, while commands continue. The writer is buffered, and returns an error if the
@@ -37,7 +44,29 @@ impl CheckpointView {
     /// If equal states serialize to equal bytes, an interrupted transfer to a peer can resume from
     /// another replica. Otherwise it has to start over.
     pub fn new(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Self {
-        Self(Some(Box::new(write)))
+        Self { write: Some(Box::new(write)), digest: None }
+    }
+
+    /// Creates a view whose bytes may differ between equal states. A comparison calls `digest`
+    /// instead of `write`, and gets a format and a digest. Only equal formats are compared.
+    #[doc(hidden)]
+    pub fn with_digest<S: Send + 'static>(
+        state: S,
+        write: impl FnOnce(S, &mut dyn Write) -> io::Result<()> + Send + 'static,
+        digest: impl FnOnce(S) -> io::Result<(u32, u64)> + Send + 'static,
+    ) -> Self {
+        let state = Arc::new(Mutex::new(Some(state)));
+        let take = move || state.lock().take().expect("a view is used only once");
+        let take_too = take.clone();
+        Self {
+            write: Some(Box::new(move |out| write(take(), out))),
+            digest: Some(Box::new(move || digest(take_too()))),
+        }
+    }
+
+    /// Computes the view's own digest, if it has one. The view must not be written afterwards.
+    pub(super) fn own_digest(&mut self) -> Option<io::Result<(u32, u64)>> {
+        self.digest.take().map(guard_io)
     }
 
     /// Serializes the state on the current thread.
@@ -45,13 +74,13 @@ impl CheckpointView {
     /// # Errors
     /// Returns any error from `out` or from the state machine.
     pub fn write_to(mut self, out: &mut dyn Write) -> io::Result<()> {
-        self.0.take().map_or(Ok(()), |write| write(out))
+        self.write.take().map_or(Ok(()), |write| write(out))
     }
 }
 
 impl Drop for CheckpointView {
     fn drop(&mut self) {
-        discard(self.0.take());
+        discard((self.write.take(), self.digest.take()));
     }
 }
 
@@ -83,7 +112,7 @@ impl Pieces {
 
     /// Fills `out` up to the size of a piece. Returns whether there is more.
     pub(crate) fn next(&mut self, out: &mut BytesMut) -> io::Result<bool> {
-        let writing = match (self.writing.take(), self.view.0.take()) {
+        let writing = match (self.writing.take(), self.view.write.take()) {
             (Some(writing), _) => {
                 // The thread is waiting for it, so this cannot fail.
                 let _ = writing.to_fill.send(std::mem::take(out));
@@ -161,7 +190,6 @@ impl Write for PieceWriter {
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
-    use std::sync::Arc;
 
     #[test]
     fn one_long_write_arrives_in_pieces() {

@@ -3,7 +3,7 @@
 use super::image::{IMAGE_PIECE_BYTES, read_head, read_preamble};
 use super::snapshot::OpenSnapshot;
 use super::{Contents, Done, Head, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Source};
-use crate::checkpoint::view::Pieces;
+use crate::checkpoint::view::{CheckpointView, Pieces};
 use crate::client::outcome::{Failure, Reason};
 use crate::state::callback::Callback;
 use crate::state::durable::Snapshot;
@@ -44,6 +44,14 @@ struct Digesting {
     view: Pieces,
     /// The checksum of the pieces so far.
     checksum: checksum::Stream,
+}
+
+fn log_failed_digest(error: &io::Error) {
+    tracing::error!(
+        %error,
+        "cannot compute a checksum of the state, so this check for divergence between the replicas \
+         is skipped. If this keeps happening, check the state machine's checkpoint code"
+    );
 }
 
 /// Protects the checkpoint that a peer or a backup last read from being removed for a while.
@@ -136,20 +144,30 @@ impl Worker {
         self.taking.is_some() || self.digesting.is_some()
     }
 
+    fn begin_digest(&mut self, slot: Slot, format: u32, mut view: CheckpointView) {
+        self.digesting = None;
+        match view.own_digest() {
+            Some(Ok((format, digest))) => {
+                self.report(Done::Digested(StateSample { slot, format, digest }));
+            }
+            Some(Err(error)) => log_failed_digest(&error),
+            None => {
+                // Use a new seed each time, so that a collision cannot hide a difference
+                // permanently.
+                let checksum = checksum::Stream::new(quorate_consensus::prng::mix(slot.0));
+                self.digesting =
+                    Some(Digesting { slot, format, view: Pieces::new(view), checksum });
+            }
+        }
+    }
+
     /// Adds the next piece of a view to its digest.
     fn digest_piece(&mut self) {
         let Some(mut digesting) = self.digesting.take() else { return };
         self.piece.clear();
         let more = match digesting.view.next(&mut self.piece) {
             Ok(more) => more,
-            Err(error) => {
-                return tracing::error!(
-                    %error,
-                    "cannot compute a checksum of the state, so this check for divergence between \
-                     the replicas is skipped. If this keeps happening, check the state machine's \
-                     checkpoint code"
-                );
-            }
+            Err(error) => return log_failed_digest(&error),
         };
 
         digesting.checksum.update(&self.piece);
@@ -183,11 +201,7 @@ impl Worker {
                 0
             }
             Job::Digest { slot, format, view } => {
-                // Use a new seed each time, so that a collision cannot hide a difference
-                // permanently.
-                let checksum = checksum::Stream::new(quorate_consensus::prng::mix(slot.0));
-                self.digesting =
-                    Some(Digesting { slot, format, view: Pieces::new(view), checksum });
+                self.begin_digest(slot, format, view);
                 0
             }
             Job::ScrubLog(piece) => {

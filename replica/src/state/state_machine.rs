@@ -260,8 +260,8 @@ pub trait StateMachine: Send + 'static {
     /// checkpoint or someone requests one. Without this, a divergence is only detected once it
     /// affects a reply. Called once, at startup.
     ///
-    /// A comparison calls [`checkpoint`](Self::checkpoint) on all replicas at once, so it is
-    /// skipped, with a warning in the log, while that method takes 250 ms or more.
+    /// A comparison calls [`checkpoint`](Self::checkpoint) on all replicas at once. If that method
+    /// takes 250 ms or more, comparisons are spaced out to take a thousandth of the time.
     ///
     /// By returning `Some`, you promise that **equal states serialize to equal bytes** on every
     /// replica that returns the same number, even after a `restore`. A replica whose bytes differ

@@ -87,6 +87,8 @@ pub(crate) struct Callbacks {
     sync_end: u64,
     /// When the last callback that blocked commands for a long time ends.
     pub(crate) blocked_until: u64,
+    /// When the last slow view for a comparison ends, and how long all of them have taken.
+    pub(crate) compared: (u64, u64),
     /// The number of calls to `snapshot`.
     pub(crate) snapshots: u64,
 }
@@ -98,6 +100,9 @@ impl Callbacks {
         let Some(callback) = callback else { return start };
         self.snapshots += u64::from(callback == Callback::Snapshot);
         let end = self.end(callback, start);
+        if callback == Callback::Compare && end > start {
+            self.compared = (end, self.compared.1.saturating_add(end - start));
+        }
         let blocks = [Callback::Checkpoint, Callback::Compare, Callback::Snapshot];
         if blocks.contains(&callback) && end > now {
             self.blocked_until = end;

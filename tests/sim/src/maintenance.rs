@@ -4,7 +4,8 @@
 //! and the state machine's callbacks are slow (`callbacks.rs`). Two things must hold:
 //!
 //! - Some replica acknowledges a write at least every [`write_gap_max`], which is shorter than a
-//!   slow callback. The only exception is a cluster in which just one replica can apply commands.
+//!   slow callback. The exceptions are a cluster in which just one replica can apply commands, and
+//!   a state comparison that stays within its budget (rule D4).
 //! - Each request finishes within a bound. It may only fail for one of the [`Excuse`]s, and must
 //!   then succeed when it is repeated.
 
@@ -428,7 +429,12 @@ impl Maintenance<'_> {
         let now = self.world.now;
         let count = self.world.clients.acknowledged.len();
         // The only replica that can apply commands has to block them to take a snapshot.
-        let is_exempt = self.writers.is_empty() || self.healthy_members().len() < 2;
+        let is_alone = self.healthy_members().len() < 2;
+        let is_comparing = self.members.iter().any(|node| {
+            let (until, total) = self.world.replicas[*node].callbacks.compared;
+            until > now && total <= 2_000 * MS + now / 1_000
+        });
+        let is_exempt = self.writers.is_empty() || is_alone || is_comparing;
         let is_blocked = |node: &usize| self.world.replicas[*node].callbacks.blocked_until > now;
         if count > self.acknowledged.0 || is_exempt {
             self.acknowledged = (count, now);

@@ -21,7 +21,7 @@ fn source(slot: u64) -> Source {
     let voters = Configuration::of_voters(1, (1..=3).map(voter).collect());
     Source::new(
         Preamble::empty(id(slot), Configurations::new(voters)),
-        crate::CheckpointView::EMPTY,
+        CheckpointView::EMPTY,
     )
 }
 

@@ -193,7 +193,9 @@ impl Running<'_> {
                 if let Frozen::View(_) = taken {
                     let backlog_bytes =
                         log.get().bytes_between(self.core.applied_slot(), self.core.last_slot());
-                    checkpoints.on_view_returned(env.now().since(started_at), backlog_bytes);
+                    checkpoints.on_view_returned(backlog_bytes);
+                    let blocked = env.now().since(started_at);
+                    checkpoints.comparisons.on_view_returned(blocked, self.core.commit_slot());
                 }
                 frozen = Some(taken);
             }
@@ -253,6 +255,7 @@ impl Running<'_> {
 
         if let Some((view, format)) = application.take_compared() {
             divergence.digests.states.on_begun(slot);
+            checkpoints.comparisons.on_compared(now.since(started_at));
             checkpoints.worker().submit(Job::Digest { slot, format, view });
         }
     }

@@ -4,6 +4,7 @@
 //! [`Checkpoints`] makes the decisions. The worker in `crate::checkpoint` does the I/O on another
 //! thread, and `steps` connects both to the consensus core, the log and the state machine.
 
+mod comparisons;
 mod fetch;
 mod history;
 mod readers;

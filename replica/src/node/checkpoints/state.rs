@@ -16,7 +16,8 @@ use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{CheckpointSteps, Contents, Head, Job, Preamble, Source};
 use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
-use crate::node::application::{Application, LONG_TASK};
+use crate::node::application::Application;
+use crate::node::checkpoints::comparisons::ComparisonBudget;
 use crate::node::log::ReplicaLog;
 use crate::options::CheckpointPolicy;
 use crate::status::{CheckpointStatus, CheckpointTaken};
@@ -116,9 +117,8 @@ pub(crate) struct Checkpoints {
     is_wanted: bool,
     receivers: Receivers,
     stagger: Stagger,
-    /// Whether the state machine blocked commands for a long time to return its last view.
-    was_view_slow: bool,
-    /// The bytes of log that were waiting to be applied when it returned that view.
+    pub(crate) comparisons: ComparisonBudget,
+    /// The bytes of log that were waiting to be applied when the last view was returned.
     view_backlog_bytes: u64,
     /// When a peer last requested blocks.
     requested_at: Option<Nanos>,
@@ -175,7 +175,7 @@ impl Checkpoints {
             is_wanted: false,
             receivers: Receivers::default(),
             stagger: Stagger::default(),
-            was_view_slow: false,
+            comparisons: ComparisonBudget::default(),
             view_backlog_bytes: 0,
             requested_at: None,
             readers: Readers::default(),
@@ -418,15 +418,10 @@ impl Checkpoints {
         self.needs_view() || !self.requests.is_empty()
     }
 
-    pub(crate) fn was_view_slow(&self) -> bool {
-        self.was_view_slow
-    }
-
-    /// The state machine has blocked commands for this long to return a view, and `backlog_bytes`
-    /// of log are now waiting to be applied.
-    pub(crate) fn on_view_returned(&mut self, duration: Nanos, backlog_bytes: u64) {
+    /// The state machine has returned a view, and `backlog_bytes` of log are now waiting to be
+    /// applied.
+    pub(crate) fn on_view_returned(&mut self, backlog_bytes: u64) {
         self.view_backlog_bytes = backlog_bytes;
-        self.was_view_slow = duration >= LONG_TASK;
     }
 
     /// Whether peers and backups cannot use the newest checkpoint, because it predates a recovery

@@ -196,7 +196,7 @@ fn the_log_is_kept_for_the_older_checkpoint_and_for_peers() {
 fn volatile_log_keeps_view_backlog() {
     let mut test = Fixture::new();
     let usual = test.checkpoints.volatile_log_bytes_max(test.now);
-    test.checkpoints.on_view_returned(seconds(8), 5_000);
+    test.checkpoints.on_view_returned(5_000);
     assert_eq!(test.checkpoints.volatile_log_bytes_max(test.now), usual);
     test.checkpoints.on_nothing_to_send(NodeId(2), test.now);
     assert_eq!(test.checkpoints.volatile_log_bytes_max(test.now), usual + 5_000);

@@ -63,23 +63,26 @@ impl Running<'_> {
     /// Sends the command that makes all replicas compare their states, if it is due (rule D4).
     pub(crate) fn request_comparison(&mut self) {
         let now = self.parts.env.now();
-        let Parts { checkpoints, divergence, .. } = self.parts;
+        let Parts { application, checkpoints, divergence, .. } = self.parts;
         let states = &mut divergence.digests.states;
         if !states.is_request_due(now) {
             return;
         }
 
-        // Rule D4. All replicas take their views at once, so our own view must first show that this
-        // is quick. Only a replica that is out of service needs the comparison at any price.
-        if states.diverged_at().is_none() {
-            if checkpoints.awaits_view() {
+        // Rule D4. All replicas take their views at once, so our own view must first show what that
+        // costs. Only a replica that is out of service needs the comparison at any price.
+        if states.diverged_at().is_none() && states.yielded_at().is_none() {
+            let budget = &checkpoints.comparisons;
+            if checkpoints.awaits_view()
+                || budget.may_be_outdated(self.core.applied_slot(), application.is_idle())
+            {
                 return;
             }
-            if checkpoints.was_view_slow() {
-                tracing::warn!(
-                    "not comparing the replicas' entire states, because that would block commands \
-                     on all of them at once. Make the state machine's `checkpoint` return in less \
-                     than 250 ms, by sharing the state instead of copying it"
+            if !budget.allows_comparison() {
+                tracing::info!(
+                    "leaving the comparison of the replicas' entire states to a later checkpoint, \
+                     because it blocks commands on all of them at once. To compare more often, \
+                     make the state machine's `checkpoint` return in less than 250 ms"
                 );
                 return states.on_requested(now);
             }

@@ -36,6 +36,7 @@ impl Running<'_> {
         let now = self.parts.env.now();
         self.parts.checkpoints.expire_receivers(now);
         self.parts.checkpoints.check_progress(now);
+        self.parts.checkpoints.comparisons.advance(now);
         let snapshot = self.consider_storage();
         let checkpoint = self.checkpoint_due();
 
