@@ -178,7 +178,7 @@ pub struct Recovered {
     /// you call [`crate::Log::mark_repaired`].
     pub end_lost: bool,
     /// The value last passed to [`crate::Log::set_diverged`].
-    pub diverged: bool,
+    pub diverged: Option<Diverged>,
     /// Whether the machine has rebooted since the log was formatted, and the storage backend does
     /// not survive reboots. Records and promises may then be missing, with nothing to show it. Once
     /// set, this stays set for the life of the log.
@@ -243,4 +243,13 @@ pub struct LogStatistics {
     /// without one, only one in 16 is.
     #[cfg_attr(feature = "serde", serde(rename = "last_fsync_nanos"))]
     pub last_flush_nanos: u64,
+}
+
+/// Whose state a replica's own state differs from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Diverged {
+    /// A majority of the voters agree on another state.
+    FromMajority,
+    /// No majority agrees on any state, and the leader has another one.
+    FromLeader,
 }

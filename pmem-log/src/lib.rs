@@ -78,8 +78,8 @@ mod sync;
 mod watermark;
 
 pub use api::{
-    Corruption, Durability, End, Identity, LogOptions, LogStatistics, Lsn, Record, Recovered,
-    StorageBackend, UnknownStorageBackend,
+    Corruption, Diverged, Durability, End, Identity, LogOptions, LogStatistics, Lsn, Record,
+    Recovered, StorageBackend, UnknownStorageBackend,
 };
 pub use boot::Boot;
 pub use checkpoint::{

@@ -233,7 +233,7 @@ pub(crate) fn create_superblock(
         end_lost: false,
         watermark_lost: false,
         unsafe_shutdowns: superblock::unsafe_shutdowns(medium.as_ref(), profile.kind)?,
-        diverged: false,
+        diverged: None,
         renewals: 0,
         bootstrap_record: None,
     };

@@ -9,7 +9,7 @@
 //! least one is always valid. We overwrite the known good copy last, because an earlier crash may
 //! have left the other one torn.
 
-use crate::api::{Identity, StorageBackend};
+use crate::api::{Diverged, Identity, StorageBackend};
 use crate::boot::Boot;
 use crate::error::OpenError;
 use crate::format::{
@@ -85,8 +85,8 @@ pub(crate) struct Superblock {
     pub(crate) watermark_lost: bool,
     /// The device's counter at the last opening, on persistent memory that has one.
     pub(crate) unsafe_shutdowns: Option<UnsafeShutdowns>,
-    /// Whether the replica's state was found to have diverged from the majority's.
-    pub(crate) diverged: bool,
+    /// Whether the replica's state was found to have diverged.
+    pub(crate) diverged: Option<Diverged>,
     /// Not 0 if the replica has given up its votes and kept its data. The storage incarnation that
     /// peers see is `incarnation` plus this number.
     pub(crate) renewals: u32,
@@ -154,7 +154,9 @@ impl Superblock {
         bytes[120..128].copy_from_slice(&self.valid_from.0.to_le_bytes());
         bytes[128..132].copy_from_slice(&self.renewals.to_le_bytes());
         bytes[132] = u8::from(self.end_lost);
-        bytes[133] = u8::from(self.diverged);
+        bytes[133] = u8::from(self.diverged.is_some());
+        // Older releases ignore this byte, and so still see that the state has diverged.
+        bytes[135] = u8::from(self.diverged == Some(Diverged::FromLeader));
         if let Some(UnsafeShutdowns { dimms, count }) = self.unsafe_shutdowns {
             bytes[134] = 1;
             bytes[136..144].copy_from_slice(&dimms.to_le_bytes());
@@ -222,7 +224,11 @@ impl Superblock {
             watermark_lost: false,
             unsafe_shutdowns: (bytes[134] == 1)
                 .then(|| UnsafeShutdowns { dimms: u64_at(bytes, 136), count: u64_at(bytes, 144) }),
-            diverged: bytes[133] == 1,
+            diverged: match (bytes[133], bytes[135]) {
+                (1, 1) => Some(Diverged::FromLeader),
+                (1, _) => Some(Diverged::FromMajority),
+                _ => None,
+            },
             bootstrap_record: (bytes[27] == 1).then(|| Bytes::copy_from_slice(bootstrap_record)),
         };
 
@@ -458,10 +464,19 @@ mod tests {
             end_lost: true,
             watermark_lost: false,
             unsafe_shutdowns: Some(UnsafeShutdowns { dimms: 12, count: 13 }),
-            diverged: true,
+            diverged: Some(Diverged::FromMajority),
             renewals: 2,
             bootstrap_record: Some(Bytes::from_static(b"bootstrapped by three")),
         }
+    }
+
+    /// A release from before the second flag must not serve such a state either.
+    #[test]
+    fn yielding_also_sets_the_diverged_flag() {
+        let sample = Superblock { diverged: Some(Diverged::FromLeader), ..superblock() };
+        let bytes = sample.encode();
+        assert_eq!(bytes[133], 1);
+        assert_eq!(Superblock::decode(&bytes), Ok(sample));
     }
 
     #[test]
@@ -551,7 +566,7 @@ mod tests {
         ];
         let encodings = kinds.map(|kind| {
             let end_lost = kind == StorageBackend::File;
-            let diverged = kind == StorageBackend::Emulated;
+            let diverged = (kind == StorageBackend::Emulated).then_some(Diverged::FromMajority);
             let sample = Superblock { generation: 11, kind, end_lost, diverged, ..superblock() };
             let bytes = sample.encode();
             assert_eq!(Superblock::decode(&bytes), Ok(sample));

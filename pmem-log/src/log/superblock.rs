@@ -1,6 +1,7 @@
 //! The state that a replica stores in its log's superblock.
 
 use super::Log;
+use crate::api::Diverged;
 use crate::error::Failure;
 use crate::error::{LogError, is_shortage};
 use crate::format::{FORMAT_NEWEST, FORMAT_OLDEST};
@@ -124,12 +125,11 @@ impl Log {
         written.map_err(|error| self.fail(&Failure::of_sync(&error)))
     }
 
-    /// Records whether the state built from this log has diverged from the majority's. The flag is
-    /// durable when this returns.
+    /// Records whether the state built from this log has diverged. That is durable when this returns.
     ///
     /// # Errors
     /// [`LogError::Poisoned`].
-    pub fn set_diverged(&mut self, diverged: bool) -> Result<(), LogError> {
+    pub fn set_diverged(&mut self, diverged: Option<Diverged>) -> Result<(), LogError> {
         self.check()?;
         let written = {
             let mut store = self.allocator.superblock();

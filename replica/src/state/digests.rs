@@ -4,8 +4,9 @@
 //! differ at all later slots. Each replica sends two digests: its latest, and the latest on which a
 //! majority of the voters agree. If the receiver's own digest differs from the majority's at that
 //! slot, the receiver has diverged. If it only differs from the sender's newest digest, one of the
-//! two is wrong, but we cannot tell which.
+//! two is wrong, but we cannot tell which (see `concession.rs`).
 
+use super::concession::{Concession, Difference};
 use super::state_digests::StateDigests;
 use quorate_consensus::{Configuration, Message, Nanos, NodeId, Slot};
 use std::collections::{BTreeMap, VecDeque};
@@ -35,7 +36,7 @@ struct Peer {
     /// The highest slot at which the peer's digest matched ours.
     agreed: Slot,
     /// The first later slot at which its digest differed, and when we noticed.
-    differs: Option<(Slot, Nanos)>,
+    differs: Option<Difference>,
 }
 
 impl Peer {
@@ -62,6 +63,7 @@ pub(crate) struct Digests {
     sent_at: Nanos,
     /// A slot at which a majority has a different digest.
     diverged_at: Option<Slot>,
+    concession: Concession,
     /// The digests of whole states, which are sent in the same messages.
     pub(crate) states: StateDigests,
 }
@@ -70,10 +72,11 @@ impl Digests {
     /// Starts over after the state was restored from a checkpoint. Only a rebuild clears a
     /// divergence, because any other checkpoint may be this replica's own.
     pub(crate) fn on_state_replaced(&mut self, Sample { slot, digest }: Sample, is_rebuilt: bool) {
-        let Self { diverged_at, states, .. } = std::mem::take(self);
+        let Self { diverged_at, concession, states, .. } = std::mem::take(self);
         self.history.push_back(digest);
         self.last = slot;
         self.diverged_at = diverged_at.filter(|_| !is_rebuilt);
+        self.concession.slot = concession.slot.filter(|_| !is_rebuilt);
         self.states = states;
         self.states.on_state_replaced(is_rebuilt);
     }
@@ -90,12 +93,36 @@ impl Digests {
     /// The newest digest up to `slot` that a replay is sure to reproduce, or the default if we have
     /// none. Once replicas differ, that is only one that a majority has confirmed.
     pub(crate) fn reproducible(&self, slot: Slot) -> Sample {
-        let is_disputed =
-            self.diverged_at().is_some() || self.peers.values().any(|peer| peer.differs.is_some());
+        let is_disputed = self.diverged_at().or(self.yielded_at()).is_some()
+            || self.peers.values().any(|peer| peer.differs.is_some());
         let slot =
             slot.min(if is_disputed { self.advertised_confirmation().slot } else { self.last });
         let digest = digest_at(&self.history, self.last, slot).filter(|_| slot > Slot::ZERO);
         digest.map_or_else(Sample::default, |digest| Sample { slot, digest })
+    }
+
+    /// The slot at which this replica differs from the leader, if it yields to it (rule D6).
+    pub(crate) fn yielded_at(&self) -> Option<Slot> {
+        self.concession.slot.or(self.states.yielded_at())
+    }
+
+    /// Yields until a majority or the leader confirms the state at `slot` or later.
+    pub(crate) fn yield_from(&mut self, slot: Slot) {
+        self.concession.slot = Some(slot);
+    }
+
+    /// Decides whether this replica yields to `leader`.
+    pub(crate) fn defer_to(&mut self, leader: Option<NodeId>, members: &Configuration, now: Nanos) {
+        let confirmed = self.confirmed.slot;
+        let mut cleared = confirmed;
+        if let Some(leader) = leader.and_then(|node| self.peers.get_mut(&node)) {
+            // A difference that is settled must not hide a later one.
+            leader.differs.take_if(|(slot, _)| *slot <= confirmed);
+            cleared = cleared.max(leader.agreed);
+        }
+        let unsettled = |node| self.peers.get(&node)?.differs.filter(|(slot, _)| *slot > confirmed);
+        self.concession.update(leader, members, now, unsettled, |slot| slot <= cleared);
+        self.states.defer_to(leader, members, now);
     }
 
     /// The next slot was applied.
@@ -229,9 +256,9 @@ impl Digests {
         [self.last, self.advertised_confirmation().slot, self.states.own().slot]
     }
 
-    /// Whether the peers have received the current samples, and no request is pending.
+    /// Whether the peers have received the current samples, and no request or decision is pending.
     pub(crate) fn is_idle(&self) -> bool {
-        self.sent == self.current_slots() && self.states.is_idle()
+        self.sent == self.current_slots() && !self.concession.is_pending && self.states.is_idle()
     }
 
     /// A peer that has differed for a while, at a slot for which no majority agrees with this
@@ -262,6 +289,11 @@ mod tests {
         resume((0..count).map(|_| Digests::default()).collect(), 1..=20, lag, digest)
     }
 
+    fn voters(count: u16) -> Configuration {
+        let member = |node| Member { node: NodeId(node), incarnation: Incarnation(1) };
+        Configuration::of_voters(1, (1..=count).map(member).collect())
+    }
+
     fn resume(
         mut all: Vec<Digests>,
         rounds: std::ops::RangeInclusive<u64>,
@@ -269,8 +301,7 @@ mod tests {
         digest: impl Fn(u16, u64) -> u64,
     ) -> Vec<Digests> {
         let count = all.len() as u16;
-        let member = |node| Member { node: NodeId(node), incarnation: Incarnation(1) };
-        let members = Configuration::of_voters(1, (1..=count).map(member).collect());
+        let members = voters(count);
         for round in rounds {
             let now = Nanos(round * SEND_INTERVAL.0);
             for node in 1..=count {
@@ -341,6 +372,46 @@ mod tests {
 
         digests.push(Sample { slot: Slot(1), digest: 2 }, Nanos(0));
         assert_eq!(digests.diverged_at(), None);
+    }
+
+    /// Which replicas yield to `leader` at `now`.
+    fn yielding(all: &mut [Digests], leader: u16, now: Nanos) -> Vec<bool> {
+        let members = voters(all.len() as u16);
+        all.iter_mut().for_each(|digests| digests.defer_to(Some(NodeId(leader)), &members, now));
+        all.iter().map(|digests| digests.yielded_at().is_some()).collect()
+    }
+
+    // Rule D6.
+    #[test]
+    fn only_the_leaders_state_is_served() {
+        for (states, leader) in [(&[1, 2][..], 2), (&[1, 2, 3], 1), (&[1, 1, 2, 2, 3], 4)] {
+            let state = |node: u16| states[usize::from(node) - 1];
+            let count = states.len() as u16;
+            let mut all = run(count, 7, |node, slot| if slot > 100 { state(node) } else { 0 });
+            let expected: Vec<_> = states.iter().map(|other| *other != state(leader)).collect();
+            // No majority can form any more, so nobody waits for one.
+            assert_eq!(yielding(&mut all, leader, Nanos(0)), expected, "{states:?}");
+        }
+    }
+
+    /// The third voter is down at first, and then agrees with the follower (rule D6).
+    #[test]
+    fn late_majority_overrules_the_leader() {
+        let digest = |node, slot| slot + u64::from(node == 1);
+        let mut all = [Digests::default(), Digests::default()];
+        for (own, peer) in [(1, 2), (2, 1)] {
+            let sample = |node| Sample { slot: Slot(1), digest: digest(node, 1) };
+            let digests = &mut all[usize::from(own) - 1];
+            digests.push(sample(own), Nanos(0));
+            digests.on_samples(NodeId(peer), sample(peer), Sample::default(), Nanos(0));
+        }
+        let mut all: Vec<_> = all.into_iter().chain([Digests::default()]).collect();
+        assert_eq!(yielding(&mut all, 1, Nanos(0)), [false; 3]);
+        assert_eq!(yielding(&mut all, 1, SETTLE_TIMEOUT), [false, true, false]);
+
+        let mut all = resume(all, 11..=20, 0, digest);
+        assert_eq!(yielding(&mut all, 1, Nanos::MAX), [false; 3]);
+        assert!(all[0].diverged_at().is_some());
     }
 
     // Rule D2.

@@ -3,6 +3,7 @@
 
 pub(crate) mod callback;
 pub(crate) mod capabilities;
+mod concession;
 pub(crate) mod digests;
 pub(crate) mod durable;
 pub(crate) mod files;

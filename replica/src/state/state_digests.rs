@@ -17,6 +17,7 @@
 //! Only the leader's checkpoints trigger the command automatically. Otherwise every replica would
 //! read its whole state for each checkpoint that any peer takes.
 
+use super::concession::{Concession, Difference};
 use super::digests::SETTLE_TIMEOUT;
 use quorate_consensus::{Configuration, Nanos, NodeId, Slot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,6 +71,10 @@ pub(crate) struct StateDigests {
     is_outvoted: bool,
     /// Whether they show a majority with this state.
     is_confirmed: bool,
+    /// The peers whose state has differed since a majority last confirmed this one. We remember
+    /// them, because frequent comparisons replace the samples before [`SETTLE_TIMEOUT`] is over.
+    unsettled: BTreeMap<NodeId, Difference>,
+    concession: Concession,
 }
 
 impl StateDigests {
@@ -88,6 +93,16 @@ impl StateDigests {
         self.is_wanted = true;
     }
 
+    pub(crate) fn yielded_at(&self) -> Option<Slot> {
+        self.concession.slot
+    }
+
+    /// Like [`Self::suspect`], for a replica that had yielded to the leader (rule D6).
+    pub(crate) fn yield_from(&mut self, slot: Slot) {
+        self.concession.slot = Some(slot);
+        self.is_wanted = true;
+    }
+
     /// Called when the state was restored from a checkpoint, which cancels the computation of its
     /// digest.
     ///
@@ -98,6 +113,8 @@ impl StateDigests {
         self.own = StateSample::default();
         self.begun = Slot::ZERO;
         self.diverged_at.take_if(|_| is_rebuilt);
+        self.concession.slot.take_if(|_| is_rebuilt);
+        self.unsettled.clear();
     }
 
     /// Asks for a comparison.
@@ -122,11 +139,14 @@ impl StateDigests {
     /// Whether a suspect replica needs another comparison. It does not while its digest is being
     /// computed, because the worker's result will wake it.
     fn is_undecided(&self) -> bool {
-        self.diverged_at.is_some() && !self.is_outvoted && self.begun == self.own.slot
+        let awaits_sample = self.concession.slot.is_some_and(|slot| self.own.slot < slot);
+        (self.diverged_at.is_some() || awaits_sample)
+            && !self.is_outvoted
+            && self.begun == self.own.slot
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        !self.is_wanted && !self.is_undecided()
+        !self.is_wanted && !self.is_undecided() && !self.concession.is_pending
     }
 
     pub(crate) fn on_requested(&mut self, now: Nanos) {
@@ -205,6 +225,29 @@ impl StateDigests {
         } else if self.is_confirmed {
             self.diverged_at = None;
         }
+    }
+
+    /// Decides whether this replica yields to `leader`, after [`Self::compare`].
+    pub(super) fn defer_to(&mut self, leader: Option<NodeId>, members: &Configuration, now: Nanos) {
+        let own = self.own;
+        for (node, sample) in &self.peers {
+            if contradict(*sample, own) {
+                self.unsettled.entry(*node).or_insert((own.slot, now));
+            } else if *sample == own || *sample == StateSample::default() {
+                // The peer agrees, or has replaced the state that differed.
+                self.unsettled.remove(node);
+            }
+        }
+        self.unsettled.retain(|node, _| !self.is_confirmed && members.names(*node));
+
+        let is_like_leader = leader.and_then(|node| self.peers.get(&node)) == Some(&own);
+        // A sole voter cannot compare before it leads again, and has no need to.
+        let is_cleared = |slot| {
+            self.is_confirmed && members.voters.len() == 1
+                || (self.is_confirmed || is_like_leader) && slot <= own.slot
+        };
+        let unsettled = |node| self.unsettled.get(&node).copied();
+        self.concession.update(leader, members, now, unsettled, is_cleared);
     }
 
     /// A peer whose state has differed for a while, without a majority agreeing with this replica.
@@ -298,5 +341,21 @@ mod tests {
             digests.compare(NodeId(1), &members, |node| node.0 == 2 || is_third_up);
             assert_eq!(digests.diverged_at().is_some(), is_diverged, "{peers:?}");
         }
+    }
+
+    /// The third voter is down, and comparisons follow each other quickly (rule D6).
+    #[test]
+    fn new_samples_do_not_postpone_yielding() {
+        let member = |node| Member { node: NodeId(node), incarnation: Incarnation(1) };
+        let members = Configuration::of_voters(1, (1..=3).map(member).collect());
+        let mut digests = StateDigests::default();
+        let mut yields = |slot, leaders_digest, third| {
+            compare(&mut digests, &[sample(slot, 1, 1), sample(slot, 1, leaders_digest), third]);
+            digests.defer_to(Some(NodeId(2)), &members, Nanos(slot * SETTLE_TIMEOUT.0 / 2));
+            digests.yielded_at().is_some()
+        };
+        let none = StateSample::default();
+        assert_eq!([1, 2, 3].map(|slot| yields(slot, 2, none)), [false, false, true]);
+        assert!(!yields(4, 2, sample(4, 1, 1)), "a majority agrees with this replica");
     }
 }

@@ -83,8 +83,8 @@ pub enum Problem {
     ScrubFoundCorruption,
 
     #[error(
-        "this replica's state diverged from the majority's at slot {slot}, so it has stopped \
-         serving clients. {}",
+        "this replica's state diverged from the majority's at slot {slot} (or from the leader's, \
+         if no majority agrees), so it has stopped serving clients. {}",
         if *.can_rebuild { REBUILD } else { REPLACE }
     )]
     Diverged { slot: Slot, can_rebuild: bool },

@@ -19,10 +19,7 @@ fn id(slot: u64) -> CheckpointId {
 fn source(slot: u64) -> Source {
     let voter = |node| Member { node: NodeId(node), incarnation: Incarnation(9) };
     let voters = Configuration::of_voters(1, (1..=3).map(voter).collect());
-    Source::new(
-        Preamble::empty(id(slot), Configurations::new(voters)),
-        CheckpointView::EMPTY,
-    )
+    Source::new(Preamble::empty(id(slot), Configurations::new(voters)), CheckpointView::EMPTY)
 }
 
 /// A worker whose jobs return the slots of the installed checkpoints.

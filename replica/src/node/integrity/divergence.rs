@@ -1,19 +1,24 @@
 //! Decides what a replica does when its state has diverged from its peers', or its data directory
-//! was rolled back (rules D1 to D3, and A11).
+//! was rolled back (rules D1 to D6, and A11).
 
 use crate::client::outcome::Reason;
 use crate::state::digests::{Digests, Sample};
 use quorate_consensus::{Ballot, NodeId, Slot};
+use std::mem::discriminant;
 
 /// Whether the replicated state can be trusted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Agreement {
-    /// No majority is known to have a different state.
+    /// Neither a majority nor the leader is known to have a different state.
     #[default]
     Trusted,
     /// A majority has a different digest at this slot. The replica still applies and votes, but
     /// does not serve clients or snapshots, and does not lead.
     Diverged(Slot),
+    /// The leader has a different digest at this slot, and no majority has settled that. This is
+    /// like `Diverged`, but the replica still sends its log to its peers. There may be no majority
+    /// without it, so the leader could not otherwise be elected again after a restart.
+    Yielded(Slot),
     /// Like `Diverged`, but nothing is applied until a peer's checkpoint has been restored.
     Rebuilding,
 }
@@ -81,12 +86,18 @@ impl Divergence {
     /// rebuild only ends when its checkpoint is restored, whatever the digests show in the
     /// meantime.
     pub(crate) fn follow_digests(&mut self) -> Option<Agreement> {
-        self.agreement = match (self.agreement, self.digests.diverged_at()) {
-            (Agreement::Trusted, Some(slot)) => Agreement::Diverged(slot),
-            (Agreement::Diverged(_), None) => Agreement::Trusted,
-            _ => return None,
+        let shown = match (self.digests.diverged_at(), self.digests.yielded_at()) {
+            (Some(slot), _) => Agreement::Diverged(slot),
+            (None, Some(slot)) => Agreement::Yielded(slot),
+            (None, None) => Agreement::Trusted,
         };
-        Some(self.agreement)
+        if self.agreement == Agreement::Rebuilding
+            || discriminant(&shown) == discriminant(&self.agreement)
+        {
+            return None;
+        }
+        self.agreement = shown;
+        Some(shown)
     }
 
     /// Starts replacing the state with a peer's checkpoint, at an operator's request.

@@ -9,7 +9,7 @@ use crate::node::parts::{Parts, Running};
 use crate::options::nanos;
 use crate::state::digests::Sample;
 use quorate_consensus::{Ballot, Incarnation, Nanos, NodeId, Slot};
-use quorate_pmem_log::Durability;
+use quorate_pmem_log::{Diverged, Durability};
 
 impl Parts {
     /// The digest up to which a restart can replay without a quorum, and the newest one.
@@ -47,17 +47,23 @@ impl Running<'_> {
     }
 
     /// Restores a divergence that was recorded before the restart. The replica only serves again
-    /// once a majority has confirmed everything that it had applied, as well as its state.
+    /// once everything that it had applied has been confirmed, as well as its state.
     pub(crate) fn restore_divergence(&mut self) {
-        if self.parts.log.recovered().diverged {
-            let slot =
-                self.parts.log.recovered().last_slot.max(self.parts.checkpoints.newest_slot());
-            self.parts.divergence.digests.suspect(slot);
-            if self.parts.application.checkpoint_format().is_some() {
-                self.parts.divergence.digests.states.suspect(slot);
-            }
-            self.stop_if_diverged();
+        let Parts { application, checkpoints, divergence, log, .. } = self.parts;
+        let Some(diverged) = log.recovered().diverged else { return };
+        let slot = log.recovered().last_slot.max(checkpoints.newest_slot());
+        let digests = &mut divergence.digests;
+        match diverged {
+            Diverged::FromMajority => digests.suspect(slot),
+            Diverged::FromLeader => digests.yield_from(slot),
         }
+        if application.checkpoint_format().is_some() {
+            match diverged {
+                Diverged::FromMajority => digests.states.suspect(slot),
+                Diverged::FromLeader => digests.states.yield_from(slot),
+            }
+        }
+        self.stop_if_diverged();
     }
 
     /// Stores the digests that the next start must reproduce (rule D5).
@@ -67,37 +73,52 @@ impl Running<'_> {
     }
 
     fn stop_if_diverged(&mut self) {
+        let Parts { divergence, env, .. } = self.parts;
         let members = self.core.configurations().latest();
-        let within = nanos(self.parts.env.options.election_timeout_max());
+        let within = nanos(env.options.election_timeout_max());
         let is_reachable = |peer| self.core.is_peer_reachable(peer, within);
-        self.parts.divergence.digests.states.compare(self.core.node(), members, is_reachable);
-        match self.parts.divergence.follow_digests() {
-            Some(Agreement::Diverged(slot)) => {
+        divergence.digests.states.compare(self.core.node(), members, is_reachable);
+        divergence.digests.defer_to(self.core.leader(), members, env.now());
+
+        let was_outvoted = matches!(divergence.agreement, Agreement::Diverged(_));
+        let Some(agreement) = divergence.follow_digests() else { return };
+        let diverged = match agreement {
+            Agreement::Diverged(slot) => {
                 tracing::error!(
                     %slot,
                     "this replica's state has diverged from the majority's; it has stopped serving \
                      clients. See its status for what to do"
                 );
-                self.record_agreement();
-                self.parts.clients.fail_all(&Reason::Diverged);
+                Some(Diverged::FromMajority)
             }
-            Some(_) => {
-                tracing::info!(
-                    "a majority has confirmed this replica's state; serving clients again"
+            Agreement::Yielded(slot) => {
+                tracing::error!(
+                    %slot,
+                    "this replica's state differs from the leader's, and no majority has confirmed \
+                     it; it has stopped serving clients. See its status for what to do"
                 );
-                self.record_agreement();
+                Some(Diverged::FromLeader)
             }
-            None => {}
+            Agreement::Trusted | Agreement::Rebuilding => {
+                tracing::info!("this replica's state has been confirmed; serving clients again");
+                None
+            }
+        };
+        let is_outvoted = diverged == Some(Diverged::FromMajority);
+        if is_outvoted != was_outvoted {
+            self.core.set_diverged(is_outvoted);
+        }
+        self.record_divergence(diverged);
+        if diverged.is_some() {
+            self.parts.clients.fail_all(&Reason::Diverged);
         }
     }
 
-    /// Tells the log and the core that the agreement has changed.
-    fn record_agreement(&mut self) {
-        let has_diverged = !self.parts.divergence.is_trusted();
-        if let Err(error) = self.parts.log.set_diverged(has_diverged) {
+    /// Makes a change of the agreement durable, and tells the core whether this replica may lead.
+    fn record_divergence(&mut self, diverged: Option<Diverged>) {
+        if let Err(error) = self.parts.log.set_diverged(diverged) {
             self.fail_log(&error);
         }
-        self.core.set_diverged(has_diverged);
         self.report_application();
     }
 
@@ -118,7 +139,8 @@ impl Running<'_> {
                 slot = %sample.slot,
                 "the state has been rebuilt; serving clients again"
             );
-            self.record_agreement();
+            self.core.set_diverged(false);
+            self.record_divergence(None);
         }
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::flow::FlowWindow;
 use quorate_consensus::{Entry, Incarnation, Nanos, Paxos, Persist, Repair, Run, Slot};
-use quorate_pmem_log::{Corruption, Durability, Log, LogError, Lsn, Recovered};
+use quorate_pmem_log::{Corruption, Diverged, Durability, Log, LogError, Lsn, Recovered};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -309,9 +309,9 @@ impl ReplicaLog {
         Ok(())
     }
 
-    /// Durably records whether this replica's state differs from the majority's.
-    pub(crate) fn set_diverged(&mut self, has_diverged: bool) -> Result<(), LogError> {
-        self.log.set_diverged(has_diverged)
+    /// Durably records whether this replica's state has diverged.
+    pub(crate) fn set_diverged(&mut self, diverged: Option<Diverged>) -> Result<(), LogError> {
+        self.log.set_diverged(diverged)
     }
 
     /// Gives the directory a new identity, so that it no longer counts as the same voter.

@@ -84,7 +84,7 @@ impl Parts {
 
     fn divergence(&self) -> Option<Problem> {
         match self.divergence.agreement {
-            Agreement::Diverged(slot) => {
+            Agreement::Diverged(slot) | Agreement::Yielded(slot) => {
                 Some(Problem::Diverged { slot, can_rebuild: self.checkpoints.are_supported() })
             }
             Agreement::Rebuilding => Some(Problem::Rebuilding),
