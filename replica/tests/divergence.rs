@@ -113,7 +113,9 @@ fn a_restart_that_ends_the_difference_brings_the_replica_back() {
     until("the difference is found", || is_diverged(&third));
 
     drop(third);
-    write(&start(&cluster, 3).0);
+    let (third, _) = start(&cluster, 3);
+    third.handle().ready().wait().unwrap();
+    write(&third);
 }
 
 // Rule D4.

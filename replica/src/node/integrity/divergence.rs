@@ -3,7 +3,7 @@
 
 use crate::client::outcome::Reason;
 use crate::state::digests::{Digests, Sample};
-use quorate_consensus::{Ballot, NodeId, Slot};
+use quorate_consensus::{Ballot, Nanos, NodeId, Slot};
 use std::mem::discriminant;
 
 /// Whether the replicated state can be trusted.
@@ -69,6 +69,9 @@ pub(crate) struct Divergence {
     pub(crate) agreement: Agreement,
     /// Whether a peer's checkpoint has arrived for the rebuild in progress.
     has_replacement: bool,
+    /// Until when a divergence from before the restart may well be over, for example because the
+    /// operator has gone back to the previous release.
+    pub(crate) verdict_due: Nanos,
     pub(crate) rollback: Rollback,
 }
 

@@ -11,6 +11,9 @@ use crate::state::digests::Sample;
 use quorate_consensus::{Ballot, Incarnation, Nanos, NodeId, Slot};
 use quorate_pmem_log::{Diverged, Durability};
 
+/// How long after a restart `ready` waits for the peers to confirm a state that had diverged.
+const VERDICT_TIME: Nanos = Nanos::from_millis(10_000);
+
 impl Parts {
     /// The digest up to which a restart can replay without a quorum, and the newest one.
     pub(crate) fn replies_to_record(&self) -> [Sample; 2] {
@@ -49,8 +52,9 @@ impl Running<'_> {
     /// Restores a divergence that was recorded before the restart. The replica only serves again
     /// once everything that it had applied has been confirmed, as well as its state.
     pub(crate) fn restore_divergence(&mut self) {
-        let Parts { application, checkpoints, divergence, log, .. } = self.parts;
+        let Parts { application, checkpoints, divergence, env, log, .. } = self.parts;
         let Some(diverged) = log.recovered().diverged else { return };
+        divergence.verdict_due = env.now() + VERDICT_TIME;
         let slot = log.recovered().last_slot.max(checkpoints.newest_slot());
         let digests = &mut divergence.digests;
         match diverged {

@@ -143,6 +143,9 @@ impl Running<'_> {
             Some(Reason::Diverged) if self.parts.divergence.agreement == Agreement::Rebuilding => {
                 None
             }
+            Some(Reason::Diverged) if self.parts.env.now() < self.parts.divergence.verdict_due => {
+                None
+            }
             // A failed restore also closes the log, but the disk is not to blame.
             Some(Reason::LogFailed) if self.parts.checkpoints.has_restore_failed() => {
                 Some(Reason::StateMachineFailed)
