@@ -25,6 +25,10 @@ pub(crate) struct ComparisonBudget {
 
 impl ComparisonBudget {
     pub(crate) fn advance(&mut self, now: Nanos) {
+        // The clock need not start at zero, and time before the start earns no credit.
+        if self.now == Nanos(0) {
+            self.paid_at = self.paid_at.max(now);
+        }
         self.now = now;
     }
 
@@ -62,11 +66,14 @@ fn pause(blocked: Nanos) -> Nanos {
 mod tests {
     use super::*;
 
+    const START_MS: u64 = 50_000_000;
+
     /// The seconds at which states are compared during a day with a checkpoint every ten seconds.
     fn comparisons(view_ms: u64) -> Vec<u64> {
         let mut budget = ComparisonBudget::default();
+        budget.advance(Nanos::from_millis(START_MS));
         let is_compared = |second: &u64| {
-            budget.advance(Nanos::from_millis(second * 1_000));
+            budget.advance(Nanos::from_millis(START_MS + second * 1_000));
             budget.on_view_returned(Nanos::from_millis(view_ms), Slot::ZERO);
             budget.allows_comparison().then(|| budget.on_compared(Nanos(0))).is_some()
         };
