@@ -65,7 +65,8 @@ pub use identity::{ApplicationIdentity, ApplicationMismatch, MachineKind};
 pub use logging::replica_span;
 pub use node::{GROUPS_MAX, Node, NodeError, Task, Turn};
 pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
-pub use offline::replay::{HistoryStart, Replay, ReplayError, Replayed, Target};
+pub use offline::replay::{HistoryStart, Replay, Replayed, Target};
+pub use offline::replay_error::ReplayError;
 pub use offline::restore::{
     RestoreError, RestoredBackup, check_backup, import, restore, restore_into, verify_backup,
 };

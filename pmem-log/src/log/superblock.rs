@@ -125,7 +125,8 @@ impl Log {
         written.map_err(|error| self.fail(&Failure::of_sync(&error)))
     }
 
-    /// Records whether the state built from this log has diverged. That is durable when this returns.
+    /// Records whether the state built from this log has diverged. That is durable when this
+    /// returns.
     ///
     /// # Errors
     /// [`LogError::Poisoned`].

@@ -4,5 +4,6 @@
 mod backup;
 pub(crate) mod recovery;
 pub(crate) mod replay;
+pub(crate) mod replay_error;
 pub(crate) mod restore;
 pub(crate) mod skip;
