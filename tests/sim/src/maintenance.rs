@@ -432,7 +432,7 @@ impl Maintenance<'_> {
         let is_alone = self.healthy_members().len() < 2;
         let is_comparing = self.members.iter().any(|node| {
             let (until, total) = self.world.replicas[*node].callbacks.compared;
-            until > now && total <= 2_000 * MS + now / 1_000
+            until > now && total <= self.comparison_budget()
         });
         let is_exempt = self.writers.is_empty() || is_alone || is_comparing;
         let is_blocked = |node: &usize| self.world.replicas[*node].callbacks.blocked_until > now;
@@ -449,6 +449,13 @@ impl Maintenance<'_> {
             return self.fail(format!("maintenance: {what} does not finish"));
         }
         Ok(())
+    }
+
+    /// How long comparisons may have blocked a replica by now (rule D4). The replica that starts
+    /// one measures with its own clock, so the 2 s of credit last longer if that is slow.
+    fn comparison_budget(&self) -> u64 {
+        let rates = self.members.iter().map(|node| self.world.shape.rates[*node]);
+        2_000 * MS * 1_000_000 / rates.min().unwrap_or(1_000_000) + self.world.now / 1_000
     }
 
     fn wait(&mut self, what: &str, mut is_done: impl FnMut(&World) -> bool) -> Checked {
