@@ -51,7 +51,7 @@ impl Ballot {
     }
 }
 
-/// Where the rounds of a replica's own ballots begin (rule N14).
+/// Where the rounds of a replica's own ballots begin (rule N12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FirstRound {
     /// Above the rounds that it has seen, as usual.

@@ -399,7 +399,7 @@ fn lead(directory: &Path, wall_ms: u64) -> (u64, Vec<u8>) {
     client.join().unwrap()
 }
 
-// Rule N14.
+// Rule N12.
 #[test]
 fn ballots_rise_across_restores() {
     const HOUR_MS: u64 = 3_600_000;

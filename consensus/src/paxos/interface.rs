@@ -239,7 +239,7 @@ impl Paxos {
         self.leadership_transfer().begin_transfer(to, false)
     }
 
-    /// Sets where the rounds of this replica's future ballots begin (rule N14).
+    /// Sets where the rounds of this replica's future ballots begin (rule N12).
     pub fn set_first_round(&mut self, first: FirstRound) {
         self.state.eligibility.knows_first_round = first != FirstRound::Unknown;
         if let FirstRound::Above(round) = first {

@@ -178,7 +178,7 @@ pub(super) struct Eligibility {
     pub(super) may_lead: bool,
     /// Whether the state machine differs from the majority's (rule D2).
     pub(super) has_diverged: bool,
-    /// Whether it knows where its rounds begin (rule N14).
+    /// Whether it knows where its rounds begin (rule N12).
     pub(super) knows_first_round: bool,
 }
 

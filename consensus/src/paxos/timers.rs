@@ -28,7 +28,7 @@ const DOUBLINGS_MAX: u32 = 5;
 /// elections.
 const ROUND_STEP_MAX: u64 = 1 << 20;
 
-/// The highest round that a cluster can begin with (rule N14). As milliseconds since 1970, this is
+/// The highest round that a cluster can begin with (rule N12). As milliseconds since 1970, this is
 /// in the year 4199.
 pub(super) const FIRST_ROUND_MAX: u64 = 1 << 46;
 

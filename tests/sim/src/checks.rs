@@ -62,6 +62,8 @@ pub(crate) struct Checks {
     chosen: BTreeMap<u64, u64>,
     /// Process run that led under each ballot.
     leaders: BTreeMap<Ballot, u64>,
+    /// The last ballot that led the cluster whose state this one has inherited.
+    former_ballot: Ballot,
     /// Number of disk checks.
     pub(crate) probes: u64,
     /// The replica whose state was corrupted on purpose. Its digests are compared at the end only.
@@ -93,7 +95,10 @@ pub(crate) struct Subject<'a> {
 impl Checks {
     /// The facts that carry over to a new cluster that continues this one after slot `kept`.
     pub(crate) fn inherited_through(&self, kept: Slot) -> Self {
+        // A cluster that starts empty has no predecessor.
+        let former_ballot = self.leaders.keys().next_back().filter(|_| kept > Slot::ZERO);
         Self {
+            former_ballot: former_ballot.copied().unwrap_or_default(),
             members: self.members.inherited_through(kept),
             committed: kept.0,
             digests: self.digests.range(..=kept.0).map(|(slot, it)| (*slot, *it)).collect(),
@@ -168,6 +173,12 @@ impl Checks {
             let ballot = core.ballot();
             if !self.leaders.contains_key(&ballot) {
                 self.members.elected(subject, seen.commit)?;
+            }
+            if ballot <= self.former_ballot {
+                let former = self.former_ballot;
+                return Err(format!(
+                    "N12: ballot {ballot} is not above the old cluster's {former}"
+                ));
             }
             let epoch = *self.leaders.entry(ballot).or_insert(subject.epoch);
             if epoch != subject.epoch || usize::from(ballot.node.0) != subject.node + 1 {

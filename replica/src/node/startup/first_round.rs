@@ -1,4 +1,4 @@
-//! Makes a restored or recovered cluster's ballots higher than its predecessors' (rule N14).
+//! Makes a restored or recovered cluster's ballots higher than its predecessors' (rule N12).
 //!
 //! Applications use ballots as fencing tokens. The old cluster may have held elections that no
 //! backup and no survivor knows of, and one backup can be restored many times, so no stored number
