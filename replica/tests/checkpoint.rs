@@ -228,6 +228,10 @@ struct Paused {
 }
 
 impl StateMachine for Paused {
+    fn application_name(&self) -> Option<&'static str> {
+        Some("Appender")
+    }
+
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.machine.apply(context, command, reply);
     }

@@ -95,6 +95,8 @@ fn a_difference_in_a_requested_checkpoint_outlasts_a_restart_until_a_rebuild() {
         since.elapsed() > Duration::from_millis(600)
     });
 
+    third.handle().with_timeout(Duration::from_millis(300)).ready().wait().unwrap_err();
+
     third.handle().rebuild().wait().unwrap();
     write(&third);
     assert_eq!(byte.0.load(Ordering::Relaxed), 0);

@@ -237,6 +237,7 @@ node address               role          commit     lag applied/s  reads/s link
    2 10.0.0.2:7000         follower        1199       1       995      100 rdma
    3 10.0.0.3:7000         down
 
+The links between replicas are not encrypted.
 ! 10.0.0.3:7000 is unreachable (connection refused). If it is down, restart it with its \
 existing data directory; otherwise check the network
 
