@@ -565,10 +565,9 @@ impl Write for Destination {
 /// Waits until a new cluster has applied its own entries, so that only commands take further slots.
 fn until_settled(handle: &Handle) {
     handle.ready().wait().unwrap();
-    until("the last configuration", || {
+    until("the last entry", || {
         let status = handle.status();
-        let is_last = |it: Configuration| it.finalized && !it.addresses.is_empty();
-        status.applied_slot == status.last_slot && status.configuration.is_some_and(is_last)
+        status.applied_slot > Slot(0) && status.applied_slot == status.last_slot
     });
 }
 
