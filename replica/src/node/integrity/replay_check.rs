@@ -114,10 +114,25 @@ impl ReplayCheck {
     /// Records `samples` for the next start, unless the previous ones are still needed.
     pub(crate) fn record(&mut self, log: &Log, cluster: u64, samples: [Sample; 2]) {
         if let Some(file) = self.file.as_ref().filter(|_| self.is_due(samples)) {
-            let [first, second] = samples;
-            let words = [FORMAT, cluster, first.slot.0, first.digest, second.slot.0, second.digest];
-            log.overwrite(file, words.map(u64::to_le_bytes).as_flattened());
+            log.overwrite(file, encode(cluster, samples).as_flattened());
             self.written = samples;
+        }
+    }
+
+    /// Like [`Self::record`], but no crash can bring the previous samples back. They may be those
+    /// of a wrong state, which a correct replay would not reproduce.
+    #[cold]
+    pub(crate) fn record_durably(&mut self, log: &Log, cluster: u64, samples: [Sample; 2]) {
+        if self.file.is_none() || !self.is_done() {
+            return;
+        }
+        let contents = encode(cluster, samples);
+        match SideFile::create(&*log.shared_medium(), FILE_NAME, contents.as_flattened()) {
+            Ok(file) => (self.file, self.written) = (Some(file), samples),
+            Err(error) => {
+                tracing::warn!(%error, "cannot replace the file `replies`. Check the disk");
+                self.record(log, cluster, samples);
+            }
         }
     }
 
@@ -132,6 +147,11 @@ impl ReplayCheck {
 pub(crate) fn replay_problem(slot: Slot, log: &Log) -> Problem {
     let file = log.shared_medium().path(FILE_NAME).display().to_string();
     Problem::ReplayDiffers { slot, file }
+}
+
+fn encode(cluster: u64, [first, second]: [Sample; 2]) -> [[u8; 8]; 6] {
+    [FORMAT, cluster, first.slot.0, first.digest, second.slot.0, second.digest]
+        .map(u64::to_le_bytes)
 }
 
 /// Returns `None` for the file of another cluster, such as the one before a recovery.

@@ -120,6 +120,12 @@ impl Running<'_> {
 
     /// Makes a change of the agreement durable, and tells the core whether this replica may lead.
     fn record_divergence(&mut self, diverged: Option<Diverged>) {
+        if diverged.is_some() {
+            // Rule D5. The file may have digests from before the divergence was noticed.
+            let samples = self.parts.replies_to_record();
+            let Parts { replay_check, log, .. } = self.parts;
+            replay_check.record_durably(log.get(), self.record.cluster, samples);
+        }
         if let Err(error) = self.parts.log.set_diverged(diverged) {
             self.fail_log(&error);
         }
