@@ -227,6 +227,6 @@ fn overlay_that_ignores_fsync_is_refused() {
         return quorate_support::skip("no overlay mounts here");
     }
     let opened = quorate_pmem_log::open_medium(StorageBackend::File, &disk.0.join("log"));
-    let error = opened.err().expect("it is refused").to_string();
+    let error = opened.expect_err("it is refused").to_string();
     assert!(error.contains("ignores fsync"), "{error}");
 }

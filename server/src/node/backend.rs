@@ -279,7 +279,7 @@ fn rejection(reason: Reason) -> SubmitError {
         Stopped => SubmitError::ShuttingDown,
         TooLarge { length, limit } => SubmitError::TooLarge { bytes: length, limit },
 
-        LogFull(_) | LogFailed | LogUnreadable(_) | StateMachineFailed | Diverged
+        LogFull(_) | LogFailed | LogUnreadable(_) | StateMachineFailed | ReplayDiffers(_) | Diverged
         | NotMember(_) | Retired | UnsupportedVersion(_) => {
             SubmitError::ReplicaFailed(reason.to_string())
         }
