@@ -10,6 +10,7 @@ use crate::state::state_machine::AnyStateMachine;
 use crate::state::version::{UnsupportedVersion, supported_versions};
 use quorate_consensus::Configuration;
 use quorate_pmem_log::{LogReader, Medium, SideFile};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
@@ -28,11 +29,17 @@ pub(crate) struct StoredIdentity {
 }
 
 impl StoredIdentity {
-    /// Returns `None` if the directory has no such file.
+    /// Returns `None` if the directory has no such file, or if it is corrupt.
     pub(crate) fn read(medium: &dyn Medium) -> Result<Option<Self>, NodeError> {
         let file = SideFile::open(medium, FILE_NAME).map_err(NodeError::Directory)?;
-        let stored = file.map(|(_, bytes)| super::decode(&bytes, &subject(medium)));
-        Ok(stored.transpose()?)
+        let Some((_, bytes)) = file else { return Ok(None) };
+        // Every format is JSON. Another side file's contents would have a valid checksum too.
+        if serde_json::from_slice::<IgnoredAny>(&bytes).is_err() {
+            let path = medium.path(FILE_NAME);
+            tracing::warn!(?path, "the file is corrupt, so it is ignored. Check the disk");
+            return Ok(None);
+        }
+        Ok(Some(super::decode(&bytes, &subject(medium))?))
     }
 
     pub(crate) fn write(&self, medium: &dyn Medium) -> io::Result<()> {
@@ -170,4 +177,23 @@ pub(crate) fn check_image(
     let writer = ApplicationIdentity::decode(application, subject)?;
     own.check_data(&writer, subject)?;
     Ok(Some(writer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_pmem_log::{StorageBackend, open_medium};
+    use std::path::Path;
+
+    #[test]
+    fn other_contents_are_ignored_but_a_newer_format_is_refused() {
+        let medium = open_medium(StorageBackend::Memory, Path::new("")).unwrap();
+        let read = |contents: &[u8]| {
+            SideFile::create(&*medium, FILE_NAME, contents).unwrap();
+            StoredIdentity::read(&*medium)
+        };
+        assert_eq!(read(&[]).unwrap(), None);
+        assert_eq!(read(&1u64.to_le_bytes()).unwrap(), None);
+        assert!(read(br#"{"format":99}"#).unwrap_err().to_string().contains("newer release"));
+    }
 }
