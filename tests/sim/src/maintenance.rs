@@ -455,7 +455,9 @@ impl Maintenance<'_> {
     /// one measures with its own clock, so the 2 s of credit last longer if that is slow.
     fn comparison_budget(&self) -> u64 {
         let rates = self.members.iter().map(|node| self.world.shape.rates[*node]);
-        2_000 * MS * 1_000_000 / rates.min().unwrap_or(1_000_000) + self.world.now / 1_000
+        // A view is timed up to the last turn before its end, and two can fit into the credit.
+        let credit = 2_000 * MS + 2 * self.world.shape.heartbeat;
+        credit * 1_000_000 / rates.min().unwrap_or(1_000_000) + self.world.now / 1_000
     }
 
     fn wait(&mut self, what: &str, mut is_done: impl FnMut(&World) -> bool) -> Checked {
