@@ -102,6 +102,50 @@ fn revocation_reaches_every_replica_or_fails() {
 }
 
 #[test]
+fn load_revokes_what_only_the_peers_grant() {
+    const OPS: &str = "user ops on >key ~* +@all\n";
+    let directory = crate::process::Directory::new("peer-grants-users");
+    let file = |node: u16| directory.path().join(node.to_string());
+    let with_app = format!("{OPS}user app on >word ~* +@all");
+    let mut cluster = Cluster::prepare("peer-grants", "memory", |config| {
+        let node = config.replica.node;
+        std::fs::write(file(node), if node == 1 { OPS } else { &with_app }).unwrap();
+        config.client.users = Some(file(node));
+    });
+    cluster.spawn_all();
+    let run = |node, command: &str| {
+        let mut ops = Client::new(&cluster.address(node));
+        assert!(ops.insist("AUTH ops key").is_ok());
+        ops.reply(command)
+    };
+    wait("a cluster", PATIENCE, || {
+        (!matches!(run(1, "QUORATE INIT NOWAIT"), Reply::Error(_))).then_some(())
+    });
+    let admits_app = |node| Client::new(&cluster.address(node)).reply("AUTH app word").is_ok();
+    let load = |node| wait("a load", PATIENCE, || run(node, "ACL LOAD").is_ok().then_some(()));
+
+    // Replica 1 has started without the user.
+    assert!(!run(1, "ACL SETUSER app off").is_ok() && !run(1, "ACL LOAD").is_ok());
+    (2..=3).for_each(|node| std::fs::write(file(node), OPS).unwrap());
+    load(1);
+    assert!(!(1..=3).any(admits_app));
+
+    // The files don't change, and the load follows the grants at once.
+    for first in [1, 2] {
+        assert!((first..=3).all(|node| run(node, "ACL SETUSER app on >word +@all").is_ok()));
+        load(1);
+        assert!(!(1..=3).any(admits_app));
+    }
+
+    // Adding a user works one host at a time.
+    for node in 1..=3 {
+        std::fs::write(file(node), &with_app).unwrap();
+        load(node);
+        assert!(admits_app(node));
+    }
+}
+
+#[test]
 fn a_replica_beyond_loopback_needs_a_secret_and_users() {
     let directory = crate::process::Directory::new("exposed");
     let check = |host: &str, replica_keys: &str| {

@@ -151,8 +151,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Waits until no other member grants access that this replica has
-    /// [revoked](crate::users::Users::is_revoking).
+    /// Called after `ACL SETUSER`, so that an `ACL LOAD` on another member sees the change.
+    fn publish_users(&self) {}
+
+    /// Makes the other members load their users files, and waits until none of them grants more
+    /// than this replica.
     ///
     /// # Errors
     /// If a member has other users or cannot be reached.
@@ -368,7 +371,7 @@ pub enum AdminError {
          it"
     )]
     InProgress,
-    /// `ACL LOAD` has revoked access, but not everywhere. Holds the IDs of the other members.
+    /// Other members may grant more than the file that `ACL LOAD` has loaded. Holds their IDs.
     #[error(
         "ERR this replica has loaded its users, but these replicas may still grant the old access: \
          {0}. Make sure that they are running and have the same users file, and run ACL LOAD again"

@@ -457,6 +457,10 @@ impl Backend for ReplicaBackend {
         !self.other_members(&self.handle.status()).is_empty()
     }
 
+    fn publish_users(&self) {
+        self.health.examine();
+    }
+
     async fn await_revocation(&self) -> Result<(), AdminError> {
         self.await_users().await.map_err(|nodes| {
             let nodes: Vec<_> = nodes.iter().map(ToString::to_string).collect();

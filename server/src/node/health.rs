@@ -66,6 +66,9 @@ pub struct Health {
     /// Whether the current outage has outlasted the clients' timeout, or needs an operator.
     pub(super) has_given_up: AtomicBool,
     pub(super) checks: Mutex<Checks>,
+    /// Until when an `ACL LOAD` asks the peers to load their files. It expires in case the command
+    /// is cancelled.
+    pub(super) loading_until: Mutex<Option<Instant>>,
     /// The loop's iteration count in the newest status, and when that status was first seen.
     newest_status: Mutex<(u64, Instant)>,
     /// The values of `maxmemory` and `command-time-limit` at the last check, and when that was.
@@ -88,6 +91,7 @@ impl Health {
             lacks_durable_majority: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
             checks: Mutex::default(),
+            loading_until: Mutex::default(),
             newest_status: Mutex::new((0, Instant::now())),
             limit_settings: Mutex::default(),
             disk_limit: u64::MAX.into(),
@@ -128,7 +132,7 @@ impl Health {
         self.lacks_durable_majority
             .store(is_gone && !has_sound_majority(&status), Ordering::Relaxed);
 
-        let tag = super::users::tag(&self.checked.users) | flags(&status, &problems);
+        let tag = self.users_tag() | flags(&status, &problems);
         // Only set the tag if it changed, because that wakes a quiescent replica.
         if status.app_tag != tag {
             self.replica.set_app_tag(tag);

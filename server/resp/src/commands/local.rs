@@ -63,6 +63,9 @@ pub(crate) fn run<B: Backend>(
         }
         Local::Acl => {
             session.settings.users.run(args, super::exists, backend.has_peers(), &mut writer);
+            if is(args.at(1), "setuser") {
+                backend.publish_users();
+            }
         }
         Local::Auth => return auth(session, args, &mut writer),
         Local::Hello => return hello(session, args, backend.topology().accepts_writes, out),

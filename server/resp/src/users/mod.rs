@@ -16,9 +16,9 @@
 //!
 //! Unlike in Redis, every replica takes writes, so access that only one of them has revoked is not
 //! revoked at all. With peers, `ACL SETUSER` and `ACL DELUSER` therefore refuse to take access
-//! away. That is left to the users file, which also survives a restart. If loading it revokes
-//! anything, the revocation is *pending* until all peers have the same users, and `ACL LOAD` fails
-//! if that doesn't happen.
+//! away. That is left to the users file, which also survives a restart. A replica's own users don't
+//! show what its peers grant, so every `ACL LOAD` compares them, and fails if a peer may grant more
+//! than the file. The revocation is then *pending* until all peers have the same users.
 
 mod error;
 pub(crate) mod permissions;
@@ -33,7 +33,7 @@ use permissions::{Call, Patterns, Permissions};
 use quorate_store::category::{ADMIN, Categories, DANGEROUS, SLOW};
 use quorate_store::{Args, category};
 use sha2::{Digest, Sha256};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -199,6 +199,8 @@ pub struct Users {
     file_digest: AtomicU32,
     /// Only changes while `users` is locked.
     is_revoking: AtomicBool,
+    /// The digests of earlier users whose access the current ones include.
+    included: RwLock<BTreeSet<u32>>,
 }
 
 impl Default for Users {
@@ -212,6 +214,7 @@ impl Default for Users {
             is_exposed: false,
             file_digest: AtomicU32::new(0),
             is_revoking: AtomicBool::new(false),
+            included: RwLock::default(),
         }
     }
 }
@@ -252,12 +255,16 @@ impl Users {
         self.parse_file(exists).map(|users| self.replace(users))
     }
 
-    /// Loads the file if it has changed, and if `is_wanted` accepts the [digest](Self::digest) of
-    /// its users. Returns whether it did.
-    pub fn load_if(&self, exists: CommandExists, is_wanted: impl FnOnce(u32) -> bool) -> bool {
+    /// Loads the file if `is_wanted` accepts the [digest](Self::digest) of its users, and whether
+    /// they have changed since the last load or save. Returns whether it did.
+    pub fn load_if(
+        &self,
+        exists: CommandExists,
+        is_wanted: impl FnOnce(u32, bool) -> bool,
+    ) -> bool {
         let Ok(users) = self.parse_file(exists) else { return false };
         let digest = digest(&users);
-        let is_due = digest != self.file_digest.load(Ordering::Relaxed) && is_wanted(digest);
+        let is_due = is_wanted(digest, digest != self.file_digest.load(Ordering::Relaxed));
         if is_due {
             self.replace(users);
         }
@@ -270,7 +277,12 @@ impl Users {
                 Some(user) => user == earlier || user.includes(earlier),
                 None => !earlier.has_access(),
             };
-            self.is_revoking.fetch_or(!current.values().all(is_kept), Ordering::Relaxed);
+            if current.values().all(is_kept) {
+                self.included.write().insert(digest(current));
+            } else {
+                self.included.write().clear();
+                self.is_revoking.store(true, Ordering::Relaxed);
+            }
             self.file_digest.store(digest(&users), Ordering::Relaxed);
             *current = users;
         });
@@ -280,6 +292,18 @@ impl Users {
     #[must_use]
     pub fn is_revoking(&self) -> bool {
         self.is_revoking.load(Ordering::Relaxed)
+    }
+
+    /// Called when a peer may grant more than the file, although this replica didn't.
+    pub fn begin_revocation(&self) {
+        let _users = self.read();
+        self.is_revoking.store(true, Ordering::Relaxed);
+    }
+
+    /// The [digests](Self::digest) of users that are known to grant no more than these.
+    #[must_use]
+    pub fn included_digests(&self) -> BTreeSet<u32> {
+        self.included.read().clone()
     }
 
     /// Ends a pending revocation if `is_everywhere` accepts the [digest](Self::digest) of the
@@ -469,8 +493,14 @@ impl Users {
                     .map_err(|error| UsersError::Rule { shown: shown.into(), error })?;
             }
             self.check_exposure(&user)?;
-            if has_peers && users.get(name).is_some_and(|earlier| !user.includes(earlier)) {
+            let revokes = users.get(name).is_some_and(|earlier| !user.includes(earlier));
+            // A peer may grant what this replica never did.
+            let only_restricts = rules.iter().next().is_some() && rules.iter().all(is_restriction);
+            if has_peers && (revokes || only_restricts) {
                 return Err(UsersError::OnlyHere);
+            }
+            if revokes {
+                self.included.write().clear();
             }
             users.insert(name.to_owned(), Arc::new(user));
             Ok(())
@@ -482,6 +512,7 @@ impl Users {
             return writer.error("ERR The 'default' user cannot be removed");
         }
         let count = self.change(|users| {
+            self.included.write().clear();
             let names = names.iter().filter_map(|name| std::str::from_utf8(name).ok());
             names.filter(|name| users.remove(*name).is_some()).count()
         });
@@ -500,6 +531,13 @@ impl Users {
         self.file_digest.store(digest(&users), Ordering::Relaxed);
         Ok(())
     }
+}
+
+/// Whether an ACL rule can only take access away.
+fn is_restriction(rule: &[u8]) -> bool {
+    let words = ["off", "reset", "resetpass", "resetkeys", "resetchannels", "nocommands"];
+    matches!(rule.first(), Some(b'-' | b'<' | b'!'))
+        || words.iter().any(|word| rule.eq_ignore_ascii_case(word.as_bytes()))
 }
 
 fn digest(users: &UsersByName) -> u32 {
