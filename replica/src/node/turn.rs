@@ -464,7 +464,9 @@ impl Parts {
             let rows = core.peer_nodes().filter_map(|peer| core.peer_row(peer));
             rows.map(|(row, _)| row.commit_slot).fold(core.commit_slot(), Slot::max)
         };
+        let follows = core.own_ballot().is_none() && !core.is_quiescent();
         sessions.attend(|attendance| {
+            attendance.on_progress(gap, follows.then(committed), now);
             attendance.on_check(gap, core.is_quiescent(), core.election_timeout_max(), now);
             attendance.update(now, core.applied_slot(), committed);
         });

@@ -16,6 +16,11 @@ use quorate_consensus::{Nanos, Slot};
 
 /// A longer time between two checks is an absence. It is the longest default election timeout.
 const PAUSE_MIN: Nanos = Nanos::from_millis(400);
+/// A longer time between two checks of a follower is an absence if the cluster has committed since.
+/// Shorter gaps are common on a busy host, and each absence delays the relayed commands.
+const STALL_MIN: Nanos = Nanos::from_millis(100);
+/// How long a follower that has stalled gets to read its peers' rows.
+const STALL_WAIT: Nanos = Nanos::from_millis(40);
 /// A longer time without a route to a leader is an absence. By then, the leader has been silent for
 /// an election timeout too. An ordinary election is over sooner.
 const UNROUTED_MIN: Nanos = Nanos::from_millis(200);
@@ -34,6 +39,14 @@ struct Hold {
     /// The cluster's commit slot when `until` had passed. Once we have applied it, we have seen all
     /// that happened during the absence.
     goal: Option<Slot>,
+}
+
+/// A short pause of a follower, which may turn out to be an absence.
+#[derive(Clone, Copy, Debug)]
+struct Stall {
+    /// The cluster's commit slot at the last check before it.
+    committed: Slot,
+    until: Nanos,
 }
 
 /// What the log says about the time since an absence began.
@@ -60,6 +73,9 @@ pub(crate) struct Attendance {
     may_sleep: bool,
     evidence: Evidence,
     hold: Option<Hold>,
+    stall: Option<Stall>,
+    /// The cluster's commit slot at the last check, if this replica was an active follower.
+    followed: Option<Slot>,
     settles_at: Nanos,
 }
 
@@ -70,12 +86,12 @@ impl Attendance {
 
     /// Whether relayed commands must wait.
     pub(crate) fn is_holding(&self) -> bool {
-        self.hold.is_some()
+        self.hold.is_some() || self.stall.is_some()
     }
 
     /// Whether [`Attendance::update`] has nothing to do.
     pub(crate) fn is_idle(&self) -> bool {
-        self.hold.is_none() && !self.absences.is_recent()
+        !self.is_holding() && !self.absences.is_recent()
     }
 
     /// Called when the route to the leader has changed.
@@ -105,6 +121,24 @@ impl Attendance {
         if !std::mem::replace(&mut self.may_sleep, is_quiescent) && gap >= PAUSE_MIN {
             tracing::debug!(ms = gap.0 / 1_000_000, "this replica's event loop was paused");
             self.on_pause(now.since(gap) + election_timeout, now);
+        }
+    }
+
+    /// Notices a pause that is too short for an election. A client can still have used it to write
+    /// through the leader. `committed` is `None` unless this replica is an active follower.
+    pub(crate) fn on_progress(&mut self, gap: Nanos, committed: Option<Slot>, now: Nanos) {
+        if let Some(before) = std::mem::replace(&mut self.followed, committed)
+            && (STALL_MIN..PAUSE_MIN).contains(&gap)
+        {
+            let committed = self.stall.map_or(before, |stall| stall.committed);
+            self.stall = Some(Stall { committed, until: now + STALL_WAIT });
+        }
+        let Some(stall) = self.stall else { return };
+        if committed.is_some_and(|slot| slot > stall.committed) {
+            self.stall = None;
+            self.on_return(now);
+        } else if now >= stall.until {
+            self.stall = None;
         }
     }
 
@@ -265,6 +299,24 @@ mod tests {
         assert!(check(&mut attendance, 9_020, 9) && check(&mut attendance, 9_300, 9));
         assert_eq!(attendance.absences().missed, 1);
         assert!(!check(&mut attendance, 9_320, 9));
+    }
+
+    // Rule S18.
+    #[test]
+    fn short_pause_counts_if_the_cluster_committed() {
+        for (gap_ms, slot, count) in [(120, 10, 1), (120, 9, 0), (80, 10, 0)] {
+            let mut attendance = cut_off(1_000);
+            attendance.on_progress(MS(20), Some(Slot(9)), MS(2_000 - gap_ms));
+            // The leader's row is only read after the first check.
+            attendance.on_progress(MS(gap_ms), Some(Slot(9)), MS(2_000));
+            assert_eq!(attendance.is_holding(), gap_ms >= 100);
+            for ms in [2_020, 2_040] {
+                attendance.on_progress(MS(20), Some(Slot(slot)), MS(ms));
+            }
+            assert_eq!(attendance.absences().count, count);
+            assert_eq!(check(&mut attendance, 2_300, 9), count == 1);
+            assert!(!check(&mut attendance, 2_320, 9));
+        }
     }
 
     /// The peers' connections can take longer to recover than a frozen VM does.
