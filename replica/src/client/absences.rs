@@ -13,8 +13,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// * Remember [`settled`](Self::settled) when you accept it. Whenever [`count`](Self::count)
 ///   differs from what you remember, check that the client is still there before you propose for
 ///   it, and then remember `count`.
-/// * Close it if a request is waiting that you read before `count` reached
-///   [`missed`](Self::missed). The news that its client has left may still be on the way.
+/// * Close it if a request is waiting that you read before `settled` reached
+///   [`missed`](Self::missed), unless you accepted it after `count` did. The news that its client
+///   has left may still be on the way.
 ///
 /// After an absence, the replica sends no relayed command for 300 ms. If you check at least every
 /// 100 ms, you can therefore still withdraw a waiting command by dropping its [`crate::Pending`].

@@ -32,7 +32,7 @@ const BACKLOG_BYTES_MAX: usize = 12 << 20;
 pub(super) struct Presence {
     /// The absences after which the client was still there.
     confirmed: u32,
-    /// The absences before we read the oldest request that is still waiting.
+    /// The absences that ended before the oldest waiting request was sent.
     heard: u32,
 }
 
@@ -42,10 +42,11 @@ impl Presence {
         Self { confirmed: absences.settled, heard: absences.count }
     }
 
-    /// Called when input arrives on a connection that had no request left to serve.
+    /// Called when input arrives on a connection that had no request left to serve. Just after an
+    /// absence, that input may have been waiting in the socket.
     #[inline]
     pub(super) fn on_new_request(&mut self, absences: Absences) {
-        self.heard = absences.count;
+        self.heard = self.heard.max(absences.settled);
     }
 
     /// Whether the client may have given up during an absence.

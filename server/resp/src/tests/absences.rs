@@ -62,6 +62,7 @@ async fn late_write_of_a_departed_client_is_dropped() {
 async fn client_that_stayed_waits_only_once() {
     let (backend, mut client) = connected().await;
     backend.come_back(true);
+    backend.settle();
     client.check("RPUSH jobs b", ":2\r\n").await;
 
     let began = tokio::time::Instant::now();
@@ -69,6 +70,16 @@ async fn client_that_stayed_waits_only_once() {
     client.stream.shutdown().await.unwrap();
     assert_eq!(client.read_to_end().await, b":3\r\n");
     assert!(began.elapsed() < SECOND / 10);
+}
+
+/// The request sat in the socket, so the connection only reads it after the absence.
+#[tokio::test(start_paused = true)]
+async fn write_from_during_a_missed_absence_closes_the_connection() {
+    let (backend, mut client) = connected().await;
+    backend.come_back(true);
+    client.send(b"RPOP jobs\r\nQUIT\r\n").await;
+    expect_no_effect(&backend, client).await;
+    Client::connect(&backend).check("RPUSH jobs b", ":2\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
