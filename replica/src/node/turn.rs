@@ -466,8 +466,8 @@ impl Parts {
         };
         let follows = core.own_ballot().is_none() && !core.is_quiescent();
         sessions.attend(|attendance| {
-            attendance.on_progress(gap, follows.then(committed), now);
             attendance.on_check(gap, core.is_quiescent(), core.election_timeout_max(), now);
+            attendance.on_progress(gap, follows.then(committed), now);
             attendance.update(now, core.applied_slot(), committed);
         });
         self.env.shared.absences.publish(sessions.attendance.absences());

@@ -110,7 +110,8 @@ impl Attendance {
         }
     }
 
-    /// Notices a pause from the `gap` since the last periodic check.
+    /// Notices a pause from the `gap` since the last periodic check. Call this before
+    /// [`Attendance::on_progress`].
     pub(crate) fn on_check(
         &mut self,
         gap: Nanos,
@@ -120,7 +121,9 @@ impl Attendance {
     ) {
         if !std::mem::replace(&mut self.may_sleep, is_quiescent) && gap >= PAUSE_MIN {
             tracing::debug!(ms = gap.0 / 1_000_000, "this replica's event loop was paused");
-            self.on_pause(now.since(gap) + election_timeout, now);
+            // A paused leader proposes nothing, so any later batch is from its successor.
+            let in_office = if self.followed.is_some() { election_timeout } else { STALL_MIN };
+            self.on_pause(now.since(gap) + in_office, now);
         }
     }
 
@@ -316,6 +319,19 @@ mod tests {
             assert_eq!(attendance.absences().count, count);
             assert_eq!(check(&mut attendance, 2_300, 9), count == 1);
             assert!(!check(&mut attendance, 2_320, 9));
+        }
+    }
+
+    // Rule S18.
+    #[test]
+    fn successor_moves_on_sooner_than_a_frozen_leader_steps_down() {
+        for (followed, missed) in [(None, 1), (Some(Slot(8)), 0)] {
+            let mut attendance = cut_off(1_000);
+            attendance.on_progress(MS(20), followed, MS(2_000));
+            attendance.on_check(MS(3_000), false, MS(400), MS(5_000));
+            attendance.on_applied(at(2_250).stamp_ms, at(5_010));
+            check(&mut attendance, 5_020, 9);
+            assert_eq!(attendance.absences().missed, missed);
         }
     }
 
