@@ -37,7 +37,7 @@ pub(super) fn of<M: TypedStateMachine>(state: Option<&M>) -> ApplicationIdentity
 
     let versions = M::VERSIONS.rev().take(VERSIONS_MAX);
     let states = versions.filter_map(|version| Some((version, stored_types(state?, version))));
-    let command = shape::of_command(M::version_of);
+    let command = shape::inspected(Some(M::version_of));
     identity.schema = Some(Schema { command, states: states.collect() });
     identity
 }
@@ -50,5 +50,9 @@ fn stored_types<M: TypedStateMachine>(state: &M, version: u32) -> Vec<Shape> {
         DECODED.set(Some(Vec::new()));
         M::from_checkpoint(&image, version).map(drop)
     });
-    DECODED.take().unwrap_or_default()
+    let shapes = DECODED.take().unwrap_or_default();
+
+    // We can only encode the state's own type, and so learn more about it.
+    let own = shape::of::<M>();
+    shapes.into_iter().map(|it| if it == own { shape::inspected::<M>(None) } else { it }).collect()
 }

@@ -23,8 +23,10 @@ pub(super) fn of<T: DeserializeOwned>() -> Shape {
     Explorer::<T>::explore(None)
 }
 
-/// Also records the version of each variant.
-pub(super) fn of_command<T: Serialize + DeserializeOwned>(version_of: fn(&T) -> u32) -> Shape {
+/// Also records whether each variant [`round_trips`], and its version if there is a `version_of`.
+pub(super) fn inspected<T: Serialize + DeserializeOwned>(
+    version_of: Option<fn(&T) -> u32>,
+) -> Shape {
     Explorer::explore(Some((version_of, round_trips::<T>)))
 }
 
@@ -35,8 +37,8 @@ fn round_trips<T: Serialize + DeserializeOwned>(value: &T) -> bool {
     super::decode_all::<T>(&written).and_then(|it| super::encode(&it)).is_ok_and(|it| it == written)
 }
 
-/// Return a command's version, and whether it [`round_trips`].
-type Inspectors<T> = (fn(&T) -> u32, fn(&T) -> bool);
+/// Return a value's version, and whether it [`round_trips`].
+type Inspectors<T> = (Option<fn(&T) -> u32>, fn(&T) -> bool);
 
 struct Explorer<T> {
     inspectors: Option<Inspectors<T>>,
@@ -68,7 +70,7 @@ impl<T: DeserializeOwned> Explorer<T> {
         for (position, name) in found.part_names().into_iter().enumerate() {
             path.push(position);
             let inspected = if found.is_enum() { self.inspect(path) } else { None };
-            let (version, round_trips) = inspected.unzip();
+            let (version, round_trips) = inspected.map_or((None, None), |it| (it.0, Some(it.1)));
             let node = self.visit(path);
             path.pop();
             self.nodes[index].parts.push(ShapePart { name, node, version, round_trips });
@@ -88,12 +90,13 @@ impl<T: DeserializeOwned> Explorer<T> {
         })
     }
 
-    /// Makes up a command that contains the variant at `path`, and runs the inspectors on it.
-    fn inspect(&mut self, path: &[usize]) -> Option<(u32, bool)> {
+    /// Makes up a value that contains the variant at `path`, and runs the inspectors on it.
+    fn inspect(&mut self, path: &[usize]) -> Option<(Option<u32>, bool)> {
         let (version_of, round_trips) = self.inspectors?;
         self.attempt(|run| {
             run.completes = true;
-            run.deserialize::<T>(path).ok().map(|it| (version_of(&it), round_trips(&it)))
+            let value = run.deserialize::<T>(path).ok()?;
+            Some((version_of.map(|version_of| version_of(&value)), round_trips(&value)))
         })
     }
 
@@ -208,10 +211,10 @@ mod tests {
         enum Command {
             Paint { id: NonZeroU32, colors: Vec<Color> },
         }
-        let shape = of_command(|Command::Paint { colors, .. }| match colors[..] {
+        let shape = inspected(Some(|Command::Paint { colors, .. }| match colors[..] {
             [Color::Blue] => 2,
             _ => 1,
-        });
+        }));
         let color = shape.0.iter().find(|node| node.name == "Color").unwrap();
         assert_eq!(color.parts.iter().map(|it| it.version).collect::<Vec<_>>(), [Some(1), Some(2)]);
     }

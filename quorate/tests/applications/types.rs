@@ -133,6 +133,31 @@ fn careless_changes_are_refused() {
     assert_eq!(balance!(site, first), "1000");
 }
 
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+enum Plan {
+    Free,
+    Paid,
+}
+
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+enum ShiftedPlan {
+    #[serde(skip)]
+    #[expect(dead_code, reason = "only its place matters")]
+    Trial,
+    Free,
+    Paid,
+}
+
+state!(planned, 1, { balance: u64, plans: Vec<super::Plan> });
+state!(shifted, 1, { balance: u64, plans: Vec<super::ShiftedPlan> });
+
+#[test]
+fn skipped_variant_in_the_state_is_refused() {
+    let site = Site::new();
+    assert_eq!(balance!(site, planned), "0");
+    assert_names(&site.refusal(Typed::new(shifted::Bank::default())), &["`Free`", "`serde(skip)`"]);
+}
+
 #[test]
 fn harmless_changes_start_and_can_be_rolled_back() {
     let site = site();

@@ -44,7 +44,7 @@ pub struct ShapePart {
     /// For a variant, what `version_of` returns for a command that contains it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
-    /// For a variant, whether a command that contains it is read as it was written.
+    /// For a variant, whether a value that contains it is read as it was written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trips: Option<bool>,
 }
