@@ -485,6 +485,9 @@ fn replicas_continue_after_log_rotation() {
 #[test]
 fn cluster_command_fails_when_no_replica_is_left() {
     let mut cluster = ClusterCommand::start("operations-none-left", Stdio::null());
+    // Otherwise the command would report that no replica has started.
+    let has_polled = || (cluster.polls(Duration::from_millis(100)) > 0).then_some(());
+    wait("the command has seen the replicas", process::PATIENCE, has_polled);
     for process in cluster.processes() {
         let process = Pid::from_raw(process as i32).expect("a process ID");
         kill_process(process, Signal::KILL).expect("the replica runs");

@@ -159,6 +159,14 @@ fn hash_that_is_changed_packed_equals_one_that_is_changed_as_a_tree() {
 #[test]
 #[ignore = "slow"]
 fn equal_states_have_equal_images_whatever_was_restored_or_undone() {
+    // If this fails, the image bytes have changed. Raise the version in `MAGIC`, and update the
+    // values here. The states differ because application version 2 orders small collections.
+    assert_eq!(&IMAGE_FORMAT.to_be_bytes(), b"MG07");
+    assert_eq!([1, 2].map(checksum_of_equal_images), [2_789_250_727, 1_160_853_886]);
+}
+
+/// Checks that three stores reach the same image by different routes, and returns its checksum.
+fn checksum_of_equal_images(version: u32) -> u32 {
     let grow = ["hset h% # v", "rpush l% #", "sadd s% #", "zadd z% # m#", "rpush k# v"];
     let shrink = ["hdel h% #", "lpop l% 2", "spop s% 2", "zpopmin z% 2", "lpop k#"];
     // Collections and the table grow and shrink. The smallest collections are packed at times.
@@ -176,6 +184,7 @@ fn equal_states_have_equal_images_whatever_was_restored_or_undone() {
     };
 
     let [mut follower, mut leader, mut restarted] = [(); 3].map(|()| Store::default());
+    leader.set_version(version);
     let script = script(0);
     for round in 0..10 {
         let now_ms = round as u64 + 1;
@@ -190,6 +199,7 @@ fn equal_states_have_equal_images_whatever_was_restored_or_undone() {
 
         let [expected, undone, restored] =
             [&mut follower, &mut leader, &mut restarted].map(|store| {
+                store.set_version(version);
                 for command in commands_of(round) {
                     store.apply(now_ms, &command, &mut BytesMut::new());
                 }
@@ -198,8 +208,5 @@ fn equal_states_have_equal_images_whatever_was_restored_or_undone() {
         assert!(undone == expected && restored == expected, "round {round}");
     }
 
-    // If this fails, the image bytes have changed. Raise the version in `MAGIC`, and update both
-    // values here.
-    let checksum = crc_fast::crc32_iscsi(&image(&follower.freeze()));
-    assert_eq!((&IMAGE_FORMAT.to_be_bytes(), checksum), (b"MG07", 2_789_250_727));
+    crc_fast::crc32_iscsi(&image(&follower.freeze()))
 }

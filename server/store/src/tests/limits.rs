@@ -56,7 +56,7 @@ fn a_runaway_command_exceeds_the_hard_limit_on_work() {
 
     // A few bytes for each large value, and visits that return no key.
     let large: Vec<_> = (0..9).map(|key| format!("setrange {key} 8000000 x")).collect();
-    let mut visits = vec!["scan 0 type none"; 200];
+    let mut visits = vec!["scan 0 type stream"; 200];
     visits[0] = "set 1 1";
     for transaction in [exec(&[], &large), exec(&[], &visits)] {
         assert_eq!(
