@@ -170,6 +170,9 @@ fn a_cluster_of_the_release_is_upgraded_and_downgraded_under_load() {
         }
     }
 
+    // The protocol version only rises once the application version has.
+    ran(&["activate", &VERSION.to_string(), "--addr", &cluster.address(1)], 0);
+    load.advance(500);
     let account = load.stop();
     cluster.wait("the newest version", || active(&cluster, 1).filter(|it| *it == PROTOCOL_NEWEST));
     cluster.converged();
