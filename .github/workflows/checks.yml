@@ -30,7 +30,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create namespaces, mounts and loop devices. containerd cannot keep its images on
       # the container's own overlay.
       options: --privileged --init --volume /dev:/dev --volume /var/tmp
@@ -53,7 +53,7 @@ jobs:
     runs-on: ubuntu-24.04-arm
     timeout-minutes: 60
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4

@@ -4,13 +4,11 @@
 //! a transparent huge page (up to 7 ms in a virtual machine), and the purge that returns freed
 //! memory to the kernel (up to 4 ms).
 
-use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t};
+use libmimalloc_sys::{mi_collect, mi_option_purge_delay, mi_option_set_default};
 use std::ffi::c_long;
 use std::io;
 use std::time::Duration;
 
-/// `mi_option_purge_delay` in `mimalloc.h`, which the bindings omit.
-const PURGE_DELAY: mi_option_t = 15;
 /// About 35 years. A negative delay would also disable explicit purges.
 const NEVER_MS: c_long = 1 << 40;
 /// The same as mimalloc's default delay, so freed memory stays resident no longer than usual.
@@ -36,7 +34,7 @@ pub fn avoid_stalls() -> io::Result<()> {
     }
     // SAFETY: mimalloc's options are not synchronized, so no other thread may use it meanwhile.
     // There is none, and only this thread could have started one.
-    unsafe { mi_option_set_default(PURGE_DELAY, NEVER_MS) };
+    unsafe { mi_option_set_default(mi_option_purge_delay, NEVER_MS) };
 
     crate::thread::spawn("quorate-purge", || {
         // `mi_collect` does nothing on a thread that has never allocated, so allocate once.
@@ -53,9 +51,9 @@ pub fn avoid_stalls() -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_purge_delay_option_number_is_correct() {
+    fn we_purge_as_often_as_mimalloc_would() {
         // SAFETY: no thread sets an option, since `avoid_stalls` refuses to in a test process.
-        let default_ms = unsafe { libmimalloc_sys::mi_option_get(super::PURGE_DELAY) };
+        let default_ms = unsafe { libmimalloc_sys::mi_option_get(super::mi_option_purge_delay) };
         assert_eq!(default_ms as u128, super::PURGE_INTERVAL.as_millis());
     }
 }

@@ -82,7 +82,7 @@ impl Loan {
             let total = used - self.bytes + bytes;
             (bytes <= self.bytes || total <= limit).then_some(total)
         };
-        if self.pool.used.fetch_update(Relaxed, Relaxed, update).is_err() {
+        if self.pool.used.try_update(Relaxed, Relaxed, update).is_err() {
             return false;
         }
         self.bytes = bytes;

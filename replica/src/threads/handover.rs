@@ -77,8 +77,7 @@ impl Handover {
     /// The standby thread's periodic check. Returns the new state.
     pub(crate) fn look(&self) -> State {
         let next = |found| Some(State::of(found).after_look() as u8);
-        let (Ok(found) | Err(found)) =
-            self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
+        let (Ok(found) | Err(found)) = self.0.try_update(Ordering::AcqRel, Ordering::Acquire, next);
         State::of(found).after_look()
     }
 

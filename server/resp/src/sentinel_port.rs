@@ -66,7 +66,7 @@ impl<B: Backend> SentinelPort<B> {
     pub async fn serve(self, listener: Listener) {
         let port = Arc::new(self);
         let mut tasks: VecDeque<JoinHandle<io::Result<()>>> = VecDeque::new();
-        for id in 1.. {
+        for id in 1..i64::MAX {
             let arrival = listener.accept().await;
             tasks.retain(|task| !task.is_finished());
             let stream = match arrival {

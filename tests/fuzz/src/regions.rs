@@ -250,7 +250,7 @@ impl Ring {
         overwrite(&mut header, 48, &position.to_le_bytes());
 
         let mut table = vec![0; (count as usize).min(8) * TABLE_ENTRY_BYTES];
-        for entry in table.chunks_exact_mut(TABLE_ENTRY_BYTES) {
+        for entry in table.as_chunks_mut::<TABLE_ENTRY_BYTES>().0 {
             entry[0] = input.u8() % 4;
             overwrite(entry, 4, &(input.below(RING_BYTES) as u32).to_le_bytes());
         }

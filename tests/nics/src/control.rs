@@ -281,7 +281,7 @@ impl Nic {
     /// Returns the status that the next chain should fail with, if any.
     pub(crate) fn next_failure(&self) -> Option<u32> {
         let take = |left: u32| left.checked_sub(1);
-        self.failures.fetch_update(SeqCst, SeqCst, take).ok().map(|_| self.status.load(SeqCst))
+        self.failures.try_update(SeqCst, SeqCst, take).ok().map(|_| self.status.load(SeqCst))
     }
 
     pub(crate) fn connect_delay(&self) -> Option<Duration> {

@@ -309,7 +309,7 @@ impl RingReader {
         }
 
         let mut sum = 0u64;
-        for entry in self.table.chunks_exact(TABLE_ENTRY_BYTES) {
+        for entry in self.table.as_chunks::<TABLE_ENTRY_BYTES>().0 {
             if ValueKind::from_u8(entry[0]).is_none() || entry[1..4] != [0; 3] {
                 return malformed("it contains an unknown kind of value");
             }

@@ -38,7 +38,7 @@ impl Notifications {
                 _ => b'g',
             },
         };
-        [b'K', b'E'].map(|channel| self.has(class) && self.has(channel))
+        b"KE".map(|channel| self.has(class) && self.has(channel))
     }
 }
 
