@@ -162,6 +162,8 @@ pub mod sockets;
 mod start_error;
 #[cfg(feature = "tcp")]
 pub mod streams;
+#[cfg(feature = "tls")]
+pub mod text;
 #[cfg(feature = "typed")]
 pub mod typed;
 

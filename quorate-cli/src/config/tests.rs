@@ -217,7 +217,7 @@ fn tls_with_rdma_needs_a_trusted_fabric() {
 
 #[test]
 fn documented_example_parses() {
-    let page = include_str!("../../../../docs/reference/configuration.md");
+    let page = include_str!("../../../docs/reference/configuration.md");
     let example = page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
     let config = Config::parse(example).unwrap();
     assert!(config.check().unwrap_err().to_string().contains("[rdma] has no effect"));

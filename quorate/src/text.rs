@@ -1,0 +1,59 @@
+//! Reading the text files that people write: configurations, secrets, users and certificates.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// The largest file that [`read`] accepts.
+pub const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Reads a file in UTF-8, or in UTF-16 with a byte order mark. The result has no such mark, and its
+/// lines end with `\n` instead of `\r\n`.
+///
+/// # Errors
+/// Fails if the file cannot be read, is not text, or is larger than [`FILE_BYTES_MAX`].
+pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        let message = format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    // UTF-16 without a byte order mark is often valid UTF-8, with a NUL after each letter.
+    if is_malformed || text.contains('\0') {
+        let message = "the file is not text in UTF-8, or in UTF-16 with a byte order mark";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    Ok(text.replace("\r\n", "\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read_bytes(bytes: impl IntoIterator<Item = u8>) -> io::Result<String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, Vec::from_iter(bytes)).unwrap();
+        read(&file)
+    }
+
+    #[test]
+    fn every_saved_form_gives_the_same_text() {
+        for saved in ["\u{feff}a\nü\n", "\u{feff}a\r\nü\r\n"] {
+            let units = || saved.encode_utf16();
+            assert_eq!(read_bytes(saved.bytes()).unwrap(), "a\nü\n");
+            assert_eq!(read_bytes(units().flat_map(u16::to_le_bytes)).unwrap(), "a\nü\n");
+            assert_eq!(read_bytes(units().flat_map(u16::to_be_bytes)).unwrap(), "a\nü\n");
+        }
+    }
+
+    #[test]
+    fn other_encodings_and_endless_files_are_refused() {
+        for bytes in [&b"caf\xe9"[..], b"a\0b\0"] {
+            assert_eq!(read_bytes(bytes.to_vec()).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        }
+        assert_eq!(read("/dev/zero").unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+    }
+}
