@@ -97,11 +97,13 @@ impl From<Failure> for Error {
                 LeadershipEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
                 QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
                 LogFailed | Retired | StateMachineFailed | Diverged => Code::QUORATE_REPLICA_FAILED,
-                NotDiverged => Code::QUORATE_INVALID,
+                NotDiverged | InvalidAddress(_) => Code::QUORATE_INVALID,
                 Stopped => Code::QUORATE_STOPPED,
-                Members(_) | NotMember(_) | AlreadyVoter(_) | VoterAbsent(_) => {
-                    Code::QUORATE_MEMBERSHIP
-                }
+                Members(_)
+                | NotMember(_)
+                | AlreadyVoter(_)
+                | VoterAbsent(_)
+                | AddressTaken { .. } => Code::QUORATE_MEMBERSHIP,
                 NotUpgraded { .. }
                 | VersionsUnknown(_)
                 | NewerVersionActive(_)

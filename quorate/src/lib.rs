@@ -176,6 +176,7 @@ pub use quorate_replica::{
 };
 #[doc(hidden)]
 pub use quorate_replica::{ApplicationIdentity, MachineKind, random};
+pub use quorate_transport::HostPort;
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;
 #[cfg(feature = "client")]
@@ -254,6 +255,7 @@ pub mod errors {
         CheckpointError, Fault, LogError, OpenError, UnknownStorageBackend,
     };
     pub use quorate_replica::{ApplicationMismatch, NodeError, UnsupportedVersion};
+    pub use quorate_transport::AddressError;
 }
 
 /// A replica's metrics in the Prometheus text format.

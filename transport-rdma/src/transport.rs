@@ -507,6 +507,10 @@ impl Transport for RdmaTransport {
         self.tcp.peers()
     }
 
+    fn check_address(&self, address: &str) -> io::Result<()> {
+        self.tcp.check_address(address)
+    }
+
     fn add_peer(&mut self, peer: NodeId, address: &str) -> Result<(), PeerError> {
         self.tcp.add_peer(peer, address)?;
         if self.peer_index(peer).is_none() {

@@ -4,12 +4,11 @@ use crate::ByteStream;
 use crate::connection::{Connection, Ready};
 use crate::error::LinkError;
 use crate::greeting::Greeting;
-use crate::tcp::split_host;
 use crate::tokens;
 use mio::Token;
 use quorate_consensus::NodeId;
 use quorate_transport::integrity::Randomness;
-use quorate_transport::{Channel, LinkStatus};
+use quorate_transport::{Channel, HostPort, LinkStatus};
 use std::time::{Duration, Instant};
 
 /// Minimum delay before the next connection attempt. It doubles with each consecutive failure.
@@ -53,7 +52,7 @@ pub(crate) struct Peer {
 
 /// Returns the host name that the certificate of a replica at `address` must be valid for.
 pub(crate) fn host(address: &str) -> String {
-    split_host(address).unwrap_or_else(|| address.to_owned())
+    HostPort::parse_listen(address).as_ref().map_or(address, HostPort::host).to_owned()
 }
 
 #[derive(Debug)]

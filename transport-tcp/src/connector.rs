@@ -46,8 +46,8 @@ pub trait Connector: Send + 'static {
 
     /// Checks that a peer's address is well formed. The default implementation accepts any string.
     ///
-    /// This is called at startup and whenever a member is added. If a new member's address is
-    /// invalid, the error is logged and the replica doesn't connect to that member.
+    /// This is called at startup and whenever a member is added or moved. A membership change is
+    /// rejected if its address is invalid.
     ///
     /// # Errors
     /// Return an error that tells the operator what is wrong with the address.

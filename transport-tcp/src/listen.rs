@@ -1,5 +1,6 @@
 //! Resolves listen addresses.
 
+use quorate_transport::HostPort;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
@@ -17,8 +18,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket}
 /// Fails if the address is malformed or the name cannot be resolved.
 pub fn listen_addresses(address: &str) -> io::Result<Vec<SocketAddr>> {
     let usable = |address| without_missing_ipv6(address, has_ipv6);
-    let resolved: Vec<SocketAddr> = address.to_socket_addrs()?.map(usable).collect();
-    let addresses = if means_loopback(address) { resolved } else { reachable(resolved) };
+    let address = HostPort::parse_listen(address)?;
+    let resolved: Vec<SocketAddr> = address.to_string().to_socket_addrs()?.map(usable).collect();
+    let addresses = if means_loopback(&address) { resolved } else { reachable(resolved) };
     if addresses.is_empty() {
         return Err(io::Error::other(
             "the host name does not resolve to any IP address; check its spelling and DNS",
@@ -40,10 +42,9 @@ fn without_missing_ipv6(address: SocketAddr, has_ipv6: fn() -> bool) -> SocketAd
 }
 
 /// Whether `address` explicitly asks for loopback, as opposed to naming a host.
-fn means_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    address.parse::<SocketAddr>().is_ok()
-        || ["localhost", "loopback"].iter().any(|name| host.contains(name))
+fn means_loopback(address: &HostPort) -> bool {
+    address.ip().is_some()
+        || ["localhost", "loopback"].iter().any(|name| address.host().contains(name))
 }
 
 /// The addresses that other machines can reach.
@@ -92,6 +93,8 @@ mod tests {
             let listen = listen_addresses(address).unwrap();
             assert!(listen.iter().all(|listen| listen.ip().is_loopback()), "{address}: {listen:?}");
         }
-        assert!(!means_loopback("debian:7100") && !means_loopback("db-1.example:7100"));
+        for name in ["debian:7100", "db-1.example:7100"] {
+            assert!(!means_loopback(&name.parse().unwrap()));
+        }
     }
 }

@@ -9,7 +9,7 @@ use crate::{
 };
 use mio::net::TcpStream;
 use quorate_consensus::NodeId;
-use quorate_transport::Channel;
+use quorate_transport::{Channel, HostPort};
 use std::any::Any;
 use std::io;
 use std::net::SocketAddr;
@@ -121,27 +121,13 @@ impl Connector for Tcp {
     }
 
     fn check_address(&self, address: &str) -> io::Result<()> {
-        match split_host(address) {
-            Some(_) => Ok(()),
-            None => Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                format!("\"{address}\" is not a valid host:port"),
-            )),
-        }
+        address.parse::<HostPort>()?;
+        Ok(())
     }
 
     fn transport(&self) -> &'static str {
         "tcp"
     }
-}
-
-/// Returns the host part of `host:port`, or `None` if the address has a different form.
-pub(crate) fn split_host(address: &str) -> Option<String> {
-    if let Ok(literal) = address.parse::<SocketAddr>() {
-        return Some(literal.ip().to_string());
-    }
-    let (host, port) = address.rsplit_once(':')?;
-    (!host.is_empty() && port.parse::<u16>().is_ok()).then(|| host.to_owned())
 }
 
 impl ByteStream for TcpStream {

@@ -207,7 +207,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
         for Peer { id, address, .. } in &transport.peers {
             let invalid = |error| BindError::Options(format!("replica {id}: {error}"));
-            transport.check_address(address).map_err(|error| invalid(error.to_string()))?;
+            transport
+                .check_optional_address(address)
+                .map_err(|error| invalid(error.to_string()))?;
         }
         for index in 0..transport.peers.len() {
             transport.dial_soon(index);
@@ -215,17 +217,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         Ok(transport)
     }
 
-    /// Checks that the connector can dial `address` and, with TLS, that a certificate can be valid
-    /// for it.
-    fn check_address(&self, address: &str) -> io::Result<()> {
-        if address.is_empty() {
-            return Ok(());
-        }
-        self.connector.check_address(address)?;
-        if self.tls.is_some() {
-            crate::tls::server_name(&crate::channel::host(address))?;
-        }
-        Ok(())
+    /// Also accepts an empty address, which means that the peer will connect to this replica.
+    fn check_optional_address(&self, address: &str) -> io::Result<()> {
+        if address.is_empty() { Ok(()) } else { self.check_address(address) }
     }
 
     /// Sets the address at which `peer` is dialed. Established channels stay up.
@@ -240,7 +234,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             ))
         };
         let index = self.peer_index(peer).ok_or_else(unknown)?;
-        self.check_address(address).map_err(|error| BindError::Options(error.to_string()))?;
+        self.check_optional_address(address)
+            .map_err(|error| BindError::Options(error.to_string()))?;
         self.peers[index].address = address.to_owned();
         self.dial_soon(index);
         Ok(())
@@ -548,6 +543,16 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
         self.peers.iter().map(|peer| peer.id).collect()
     }
 
+    /// Checks that the connector can dial `address` and, with TLS, that a certificate can be valid
+    /// for it.
+    fn check_address(&self, address: &str) -> io::Result<()> {
+        self.connector.check_address(address)?;
+        if self.tls.is_some() {
+            crate::tls::server_name(&crate::channel::host(address))?;
+        }
+        Ok(())
+    }
+
     fn add_peer(&mut self, peer: NodeId, address: &str) -> Result<(), PeerError> {
         let unusable = |reason: String| PeerError::Unusable(peer, address.to_owned(), reason);
         if peer == self.local || peer.0 == 0 {
@@ -556,7 +561,7 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
             ));
         }
 
-        self.check_address(address).map_err(|error| unusable(error.to_string()))?;
+        self.check_optional_address(address).map_err(|error| unusable(error.to_string()))?;
         let index = match self.peers.binary_search_by_key(&peer, |entry| entry.id) {
             Ok(index) => {
                 if address.is_empty() || address == self.peers[index].address {

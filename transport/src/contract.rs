@@ -374,6 +374,15 @@ pub trait Transport: Send {
         if self.peers().contains(&peer) { Ok(()) } else { Err(PeerError::Fixed(peer)) }
     }
 
+    /// Checks that a peer could be reached at `address`, without contacting it. A membership change
+    /// is rejected if this fails. The default implementation accepts any string.
+    ///
+    /// # Errors
+    /// Return an error that tells the operator what is wrong with the address.
+    fn check_address(&self, _address: &str) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Removes a peer. Its channels are closed when this returns, operations in flight are dropped,
     /// and its attempts to connect are rejected. A peer that is added again gets channels with new
     /// incarnations. A transport with a fixed set of peers does nothing.

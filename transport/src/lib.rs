@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod address;
 pub mod codec;
 pub mod conformance;
 mod contract;
@@ -23,6 +24,7 @@ pub mod ring;
 pub mod row;
 mod wire_version;
 
+pub use address::{AddressError, HostPort};
 pub use contract::{
     Channel, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
     Signaling, Transport, Wake,

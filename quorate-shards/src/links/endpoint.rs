@@ -59,6 +59,10 @@ impl Transport for ShardTransport {
         attachments.unwrap_or_default()
     }
 
+    fn check_address(&self, address: &str) -> std::io::Result<()> {
+        self.multiplexer.lock().transport.check_address(address)
+    }
+
     /// Connects to the peer unless another shard already has. If shards disagree about a peer's
     /// address, we use the newest one, and try the others when the peer is unreachable.
     fn add_peer(&mut self, peer: NodeId, address: &str) -> Result<(), PeerError> {

@@ -71,7 +71,9 @@ impl ReplicaMessage {
             cluster.configuration = configuration.id;
             for member in configuration.members() {
                 let found = status.client_addresses().find(|(node, _)| *node == member.node);
-                let address = found.map(|(_, data)| data.clone()).filter(|data| is_address(data));
+                // Applications may store anything else in a member's data.
+                let address = found.map(|(_, data)| data.clone());
+                let address = address.filter(|data| data.parse::<crate::HostPort>().is_ok());
                 cluster.members.push((member.node, address.unwrap_or_default()));
             }
         }
@@ -91,11 +93,4 @@ impl ReplicaMessage {
     pub fn outcome(handle: &Handle, id: u64, outcome: Result<GroupOutcome, Failure>) -> Self {
         Self::Outcome { id, leader: handle.leader(), stamp_ms: handle.stamp_ms(), outcome }
     }
-}
-
-/// Whether a member's data has the form `host:port`. Applications may store anything else there.
-fn is_address(data: &str) -> bool {
-    let is_host =
-        |host: &str| host.chars().all(|it| it.is_alphanumeric() || ".-_:[]%".contains(it));
-    data.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
 }

@@ -210,9 +210,10 @@ impl Greeting {
         let mut greeting = Self::new(stream, options.shard);
         #[cfg(feature = "tls")]
         if let Some(config) = &options.tls {
-            let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-            let name = host.trim_matches(['[', ']']).to_owned().try_into();
-            let name = name.map_err(io::Error::other)?;
+            // A custom network may have addresses without a port.
+            let parsed = address.parse::<crate::HostPort>();
+            let host = parsed.as_ref().map_or(address, crate::HostPort::host);
+            let name = host.to_owned().try_into().map_err(io::Error::other)?;
             greeting = greeting.connect_tls(Arc::clone(config), name).await?;
         }
 

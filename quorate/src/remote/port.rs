@@ -3,7 +3,7 @@
 use super::{Guard, Listener, Router};
 use crate::builder::resolve;
 use crate::options::NodeOptions;
-use crate::{Builder, Secret, StartError};
+use crate::{Builder, HostPort, Secret, StartError};
 use std::net::SocketAddr;
 
 /// The limit for [`Builder::client_threads`].
@@ -60,15 +60,13 @@ impl Builder {
 
     /// Tells the replica which address to publish for its clients.
     pub(crate) fn with_client_address(&self, mut options: NodeOptions) -> NodeOptions {
-        let is_wildcard =
-            |at: &str| at.parse().is_ok_and(|at: SocketAddr| at.ip().is_unspecified());
         options.internal.client_address = self.clients.as_ref().and_then(|address| {
-            let (mut host, port) = address.rsplit_once(':').filter(|(_, port)| *port != "0")?;
-            if is_wildcard(address) {
+            let mut address: HostPort = address.parse().ok()?;
+            if address.is_wildcard() {
                 let (_, peer) = self.members.iter().find(|(node, _)| *node == self.node)?;
-                host = peer.rsplit_once(':')?.0;
+                address = HostPort::parse_listen(peer).ok()?.with_port(address.port());
             }
-            Some(format!("{host}:{port}")).filter(|address| !is_wildcard(address))
+            (!address.is_wildcard()).then(|| address.to_string())
         });
         options
     }

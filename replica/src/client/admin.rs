@@ -92,6 +92,9 @@ impl Handle {
     /// first catches up as a learner. Resolves to the new configuration once that is the only one
     /// in force. To attach application data to the member, use [`Handle::change_member`].
     ///
+    /// The change is rejected with [`Reason::InvalidAddress`] if the transport cannot use `address`,
+    /// and with [`Reason::AddressTaken`] if another member has it.
+    ///
     /// The call keeps waiting as long as the new replica is connected and catching up. If anything
     /// else blocks the change, it fails after twice the request timeout with [`Failure::Unknown`]
     /// and the leader's reason. You can use [`Handle::with_timeout`] to limit the whole call
@@ -111,7 +114,7 @@ impl Handle {
     }
 
     /// Like [`Handle::add_member`], but also removes member `old` in the same change that makes
-    /// `new` a voter.
+    /// `new` a voter. If `old` has stopped, `new` may have its address.
     ///
     /// Pass the same ID twice to let a voter that has lost its disk vote again with its new disk.
     /// If that voter has not lost its disk, the change is blocked and fails as described for

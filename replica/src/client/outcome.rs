@@ -64,6 +64,20 @@ pub enum Reason {
          replica {0} with the same ID"
     )]
     VoterAbsent(NodeId),
+    /// The transport cannot use the address in a membership change.
+    #[error("{0}")]
+    InvalidAddress(String),
+    /// The address in a membership change belongs to another member.
+    #[error(
+        "{address} is already the address of replica {node}; use another address, or stop replica \
+         {node} and replace it"
+    )]
+    AddressTaken {
+        /// The member that has the address.
+        node: NodeId,
+        /// The address, as it was given.
+        address: String,
+    },
     /// The replica did not join a cluster before the request timed out.
     #[error(
         "this replica has not joined a cluster yet; try another replica, or check this one's \

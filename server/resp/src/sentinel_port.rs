@@ -19,6 +19,7 @@ use crate::wire::keyword::is;
 use crate::wire::parser::{Parser, ParserLimits};
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
+use quorate::HostPort;
 use quorate::sockets::{Arrival, Connection, Listener};
 use quorate_store::{Args, glob};
 use std::collections::{BTreeSet, VecDeque};
@@ -57,8 +58,8 @@ pub struct SentinelPort<B> {
 /// port.
 #[must_use]
 pub fn sentinel_address(client_address: &str, offset: u16) -> Option<String> {
-    let (host, port) = client_address.rsplit_once(':')?;
-    Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(offset)?))
+    let address = HostPort::parse_listen(client_address).ok()?;
+    Some(address.with_port(address.port().checked_add(offset)?).to_string())
 }
 
 impl<B: Backend> SentinelPort<B> {

@@ -291,7 +291,8 @@ fn rejection(reason: Reason) -> SubmitError {
         | Members(_) | InProgress | AlreadyVoter(_) | VoterAbsent(_) | NotInitialized(_)
         | QuorumAtRisk { .. } | TimeNotReset | NotTransferred(_) | Trimmed { .. } | NotDiverged
         | NoCheckpoints | CheckpointFailed(_) | CheckpointUnreadable(_) | NotUpgraded { .. }
-        | VersionsUnknown(_) | NewerVersionActive(_) | WrongCluster { .. } | Remote(_) => {
+        | VersionsUnknown(_) | NewerVersionActive(_) | WrongCluster { .. } | Remote(_)
+        | InvalidAddress(_) | AddressTaken { .. } => {
             SubmitError::Rejected(reason.to_string())
         }
 
@@ -318,6 +319,8 @@ fn failure_code(reason: &Reason) -> &'static str {
         )
         | Reason::NotMember(_)
         | Reason::AlreadyVoter(_)
+        | Reason::InvalidAddress(_)
+        | Reason::AddressTaken { .. }
         | Reason::VoterAbsent(_) => code::REJECTED,
         _ => code::TRY_AGAIN,
     }

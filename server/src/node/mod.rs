@@ -20,7 +20,7 @@ use std::io;
 
 /// The error for a port that cannot be opened. `setting` says where `address` comes from.
 fn listen_error(what: &str, address: &str, setting: &str, error: &io::Error) -> anyhow::Error {
-    let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+    let port = quorate::HostPort::parse_listen(address).ok().map(|address| address.port());
     let advice = match (error.kind(), port) {
         (io::ErrorKind::AddrInUse, _) => {
             "; is this replica already running? If not, choose another port, or stop the process \

@@ -5,6 +5,8 @@ use super::{A, B, Running, options, until};
 use crate::{Secret, TcpOptions, TcpTransport, Tls};
 use quorate_consensus::NodeId;
 use quorate_transport::{Event, Transport};
+use socket2::{Domain, Socket, Type};
+use std::net::SocketAddr;
 
 const LOST: u64 = 7;
 const SUCCESSOR: u64 = 8;
@@ -80,9 +82,13 @@ fn dialed_replica_hears() {
     for credentials in [Credentials::default(), secret("secret"), certificate(REPLICA)] {
         for ids in [[A, B], [B, A]] {
             let (mut old, mut new) = pair(ids, &credentials, &credentials);
+            // A socket that is bound but doesn't listen refuses connections.
+            let closed = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+            closed.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
             if credentials.tls.is_some() {
-                // The host to check the certificate against. Nothing accepts connections on port 0.
-                old.transport.add_peer(ids[1], "127.0.0.1:0").unwrap();
+                // The host to check the certificate against.
+                let address = closed.local_addr().unwrap().as_socket().unwrap();
+                old.transport.add_peer(ids[1], &address.to_string()).unwrap();
             }
             dial(&mut new, &old);
             assert!(hears(&mut old, &mut new));

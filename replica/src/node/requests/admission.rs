@@ -118,11 +118,11 @@ impl Running<'_> {
             }
             Operation::Activate { version, reply } => self.begin_activation(version, reply, terms),
             Operation::Change { change, reply } => {
-                let outcome = self.change_members(change).inspect_err(|error| {
-                    tracing::warn!(%error, "membership change rejected");
-                });
-                let _ =
-                    reply.send(outcome.map_err(|error| Failure::Rejected(Reason::Members(error))));
+                let outcome = self
+                    .check_addresses(&change, None)
+                    .and_then(|()| self.change_members(change).map_err(Reason::Members))
+                    .inspect_err(|error| tracing::warn!(%error, "membership change rejected"));
+                let _ = reply.send(outcome.map_err(Failure::Rejected));
             }
         }
     }
@@ -268,6 +268,13 @@ impl Running<'_> {
         }
         let configuration = latest.id;
         let goal = request.goal.clone();
+        // The leader ignores the request if its configuration is not the one that we check against.
+        if let Err(reason) = self.check_addresses(&next_step(&goal, latest), goal.leaving()) {
+            if let Some(request) = self.parts.clients.members.take() {
+                request.reject(reason);
+            }
+            return;
+        }
         if self.core.is_leader() {
             if let Err(error) = self.propose_step(&goal)
                 && let Some(request) = &mut self.parts.clients.members

@@ -302,6 +302,10 @@ impl MembersRequest {
         }
     }
 
+    pub(crate) fn reject(self, reason: Reason) {
+        let _ = self.reply.send(Err(Failure::Rejected(reason)));
+    }
+
     pub(crate) fn fail(self, reason: Reason) {
         let _ = self.reply.send(Err(Failure::Unknown(reason)));
     }

@@ -41,6 +41,7 @@
 //! guarantee between different sessions relies on the clocks of a majority of the replicas.
 
 mod activation;
+mod addresses;
 mod admission;
 pub(super) mod availability;
 pub(super) mod batch_buffer;

@@ -14,6 +14,7 @@ use crate::backend::{Backend, Topology};
 use crate::pubsub::Broker;
 use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
+use quorate::HostPort;
 use quorate_store::Args;
 use sha1::{Digest, Sha1};
 
@@ -23,9 +24,8 @@ const NO_MASTER: &str =
 const OTHER_NAME: &str = "ERR No such master with that name";
 
 /// Splits an address into host and port, and strips the brackets from an IPv6 host.
-fn split(address: &str) -> (&str, &str) {
-    let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
-    (host.trim_matches(['[', ']']), port)
+fn split(address: &str) -> (String, u16) {
+    address.parse().map_or_default(|address: HostPort| (address.host().into(), address.port()))
 }
 
 /// `ROLE`. As in `HELLO` and `INFO`, every replica that accepts writes is a master.
@@ -39,7 +39,7 @@ pub(crate) fn role(backend: &impl Backend, writer: &mut Writer<'_>) {
     }
     let (host, port) = split(topology.leader.as_deref().unwrap_or_default());
     writer.bulk(host.as_bytes());
-    writer.int(port.parse().unwrap_or(0));
+    writer.int(port.into());
     writer.bulk(if topology.leader.is_some() { b"connected" } else { b"connect" });
     writer.int(backend.applied_slot() as i64);
 }
@@ -63,7 +63,7 @@ pub(crate) fn run(name: &str, args: Args<'_>, topology: &Topology, writer: &mut 
             let Some((host, port)) = primary.map(split) else { return writer.error(NO_MASTER) };
             writer.array(2);
             writer.bulk(host.as_bytes());
-            writer.bulk(port.as_bytes());
+            writer.bulk(port.to_string().as_bytes());
         }
         word if is(word, "master") => match primary {
             Some(primary) => describe(primary, "master", writer),
@@ -92,6 +92,7 @@ fn put_instance(
     writer: &mut Writer<'_>,
 ) {
     let (host, port) = split(address);
+    let port = port.to_string();
     let run_id = hex::encode(Sha1::digest(address));
     let epoch = topology.epoch.to_string();
     let others = topology.others.len().to_string();
@@ -101,8 +102,8 @@ fn put_instance(
     // position. The fields about Sentinel's own monitoring have no meaning here, so they have the
     // values that an idle Sentinel with default settings would report.
     let mut fields = vec![
-        ("ip", host),
-        ("port", port),
+        ("ip", host.as_str()),
+        ("port", &port),
         ("runid", &run_id),
         ("flags", flags),
         ("link-pending-commands", "0"),
