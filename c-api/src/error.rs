@@ -42,8 +42,8 @@ pub enum Code {
     QUORATE_NOT_LEADER = 8,
     /// Your `query` callback failed. The replica is unaffected.
     QUORATE_QUERY_FAILED = 9,
-    /// This replica's log or state machine has failed, or its state has diverged. Use another
-    /// replica, and check quorate_status() for the cause.
+    /// This replica's log or state machine has failed, its state has diverged, or its data
+    /// directory was deleted. Use another replica, and check quorate_status() for the cause.
     QUORATE_REPLICA_FAILED = 10,
     /// The replica was stopped.
     QUORATE_STOPPED = 11,
@@ -96,7 +96,9 @@ impl From<Failure> for Error {
                 NoCluster | NotInitialized(_) => Code::QUORATE_NO_CLUSTER,
                 LeadershipEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
                 QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
-                LogFailed | Retired | StateMachineFailed | Diverged => Code::QUORATE_REPLICA_FAILED,
+                LogFailed | NotDurable | Retired | StateMachineFailed | Diverged | Unhealthy(_) => {
+                    Code::QUORATE_REPLICA_FAILED
+                }
                 NotDiverged | InvalidAddress(_) => Code::QUORATE_INVALID,
                 Stopped => Code::QUORATE_STOPPED,
                 Members(_)

@@ -337,6 +337,9 @@ pub unsafe extern "C" fn quorate_backup(
                 ),
                 error => Error::file(&path, std::io::Error::other(error)),
             });
+            if outcome.is_ok() {
+                handle.record_backup();
+            }
             drop(permit);
             let _ = sender.send(outcome);
         };

@@ -128,7 +128,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has reached its connection limit and is rejecting clients."
-          action: Find clients that leak connections, or raise `connections_max`.
+          action: Find clients that leak connections, or raise the limit that the replica's log names.
 
       - alert: QuorateCertificateExpires
         expr: quorate_certificate_expiry_time_seconds - time() < 14 * 86400

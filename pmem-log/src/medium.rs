@@ -93,6 +93,15 @@ pub trait Medium: Send + Sync + Debug {
         None
     }
 
+    /// Whether the next process would find this directory at its path, and these areas in it. Writes
+    /// to a deleted file still succeed, so nothing else reveals that they would be lost.
+    ///
+    /// # Errors
+    /// If a system call fails for another reason than a missing file.
+    fn is_in_place(&self, _names: &[&str]) -> io::Result<bool> {
+        Ok(true)
+    }
+
     /// Opens an existing area.
     ///
     /// # Errors

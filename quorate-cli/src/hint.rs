@@ -6,7 +6,6 @@
 use quorate::StartError;
 use quorate::errors::{NodeError, OpenError};
 use quorate::repair::RecoverError;
-use quorate::status::Problem;
 use std::error::Error;
 use std::io::ErrorKind;
 
@@ -32,37 +31,6 @@ pub fn find(error: &anyhow::Error) -> Option<String> {
     error.chain().find_map(|cause| types.iter().find_map(|hint| hint(cause)))
 }
 
-impl Hint for Problem {
-    fn hint(&self) -> Option<String> {
-        let hint = match self {
-            Self::LogCorrupt { .. } => {
-                "If this persists, you can see what is corrupt by stopping this replica and \
-                 running `quorate log verify` on its data directory"
-            }
-            Self::LogLostByReboot => "To recover the cluster, see `quorate recover --help`",
-            Self::Diverged { can_rebuild: true, .. } => {
-                "Run `quorate rebuild HOST:PORT` with this replica's client address"
-            }
-            Self::StateMachineFailed { .. } => "To skip a slot, see `quorate log skip --help`",
-            Self::NoCluster { .. } => {
-                "Run `quorate init` if this is a new cluster, or `quorate member add` if it is a \
-                 new member of an existing one"
-            }
-            Self::NotMember => "Run `quorate member add`",
-            Self::VoteLost { node } | Self::RolledBack { node, .. } => {
-                &format!("Run `quorate member replace {node} {node}`")
-            }
-            Self::CheckpointFailed { .. } => {
-                "To retry now, run `quorate checkpoint HOST:PORT` with this replica's client \
-                 address"
-            }
-            Self::TimeAhead { .. } => "Run `quorate reset-time`",
-            _ => return None,
-        };
-        Some(hint.into())
-    }
-}
-
 impl Hint for StartError {
     fn hint(&self) -> Option<String> {
         match self {
@@ -72,6 +40,7 @@ impl Hint for StartError {
             Self::Node(NodeError::Protocol { .. }) => Some(
                 "Check `protocol_max` under [replica], which limits the protocol version".into(),
             ),
+            Self::MonitoringPort { .. } => Some("The setting is metrics.listen".into()),
             Self::Node(NodeError::Region(_)) => Some(
                 "To make these buffers smaller, set `value_bytes_max` under [client] to less than \
                  8 MiB"
@@ -183,12 +152,6 @@ mod tests {
             );
         }
         assert_eq!(find(&anyhow::anyhow!(cause().to_string())), None);
-    }
-
-    #[test]
-    fn a_problem_gets_the_command_with_its_replica_id() {
-        let text = Problem::VoteLost { node: quorate::NodeId(2) }.with_hint();
-        assert!(text.ends_with(". Run `quorate member replace 2 2`"), "{text}");
     }
 
     #[cfg(feature = "rdma")]

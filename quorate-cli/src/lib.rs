@@ -7,7 +7,7 @@
 //! | [`local`] | `quorate cluster`: runs a cluster of processes on this host |
 //! | [`setup`] | `quorate setup`: generates configuration files and credentials |
 //! | [`admin`] | commands that administer a running cluster |
-//! | [`problem`], [`hint`] | server-level health problems, and hints on how to fix errors |
+//! | [`hint`] | hints on how to fix errors |
 //! | [`doctor`] | `quorate doctor`: checks what this host supports |
 //! | [`mod@bench`] | `quorate bench`: checks and measures hosts |
 //!
@@ -32,8 +32,6 @@ pub mod hint;
 pub mod local;
 pub mod logging;
 pub mod point_in_time;
-pub mod problem;
 pub mod setup;
 pub mod shell;
-pub mod verdict;
 mod versioned;

@@ -61,3 +61,8 @@ pub fn quantity(count: impl std::fmt::Display, singular: &str, plural: &str) -> 
     let count = count.to_string();
     format!("{count} {}", if count == "1" { singular } else { plural })
 }
+
+/// A table cell that may be empty.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".into(), |value| value.to_string())
+}

@@ -2,6 +2,8 @@
 
 mod binding;
 
+#[cfg(feature = "client")]
+use crate::monitoring::MonitoringPort;
 use crate::options::{Durability, NodeOptions, StorageBackend};
 use crate::status::Status;
 use crate::{AnyStateMachine, CommandFilter, Describer, Handle, NodeId, Pending, StartError};
@@ -44,6 +46,8 @@ pub struct Builder {
     pub(crate) client_threads: usize,
     #[cfg(feature = "client")]
     pub(crate) guard: crate::remote::Guard,
+    #[cfg(feature = "client")]
+    pub(crate) monitoring: Option<String>,
     pub(crate) is_network_trusted: bool,
     #[cfg(feature = "rdma")]
     is_fabric_trusted: bool,
@@ -116,6 +120,8 @@ pub struct Replica {
     #[cfg(feature = "client")]
     listener: Option<crate::remote::Listener>,
     runner: Runner,
+    #[cfg(feature = "client")]
+    pub(crate) monitoring: Option<MonitoringPort>,
     cpus: CpuMask,
 }
 
@@ -142,6 +148,8 @@ impl Replica {
             client_threads: 0,
             #[cfg(feature = "client")]
             guard: crate::remote::Guard::default(),
+            #[cfg(feature = "client")]
+            monitoring: None,
             is_network_trusted: false,
             #[cfg(feature = "rdma")]
             is_fabric_trusted: false,
@@ -482,7 +490,7 @@ impl Builder {
     ///
     /// # Errors
     /// Returns a [`StartError`] if the options are invalid, the log cannot be opened or restored,
-    /// or the transport or the client port cannot be set up.
+    /// or the transport or a port cannot be set up.
     pub fn start(mut self, machine: impl AnyStateMachine) -> Result<Replica, StartError> {
         let options = self.node_options()?;
         let _span = quorate_replica::replica_span(options.internal.node, None).entered();
@@ -499,6 +507,8 @@ impl Builder {
             self.check_passive()?;
         }
 
+        #[cfg(feature = "client")]
+        let monitoring = self.monitoring.as_deref().map(MonitoringPort::open).transpose()?;
         let transport = self.take_transport()?;
         let log_options = self.log_options()?;
         let medium = open_medium(log_options.medium, &log_options.directory)?;
@@ -517,6 +527,10 @@ impl Builder {
             Some(address) => Some(self.listen_for_clients(address, node.handle())?),
             None => None,
         };
+        #[cfg(feature = "client")]
+        if let Some(port) = &monitoring {
+            port.attach(node.handle());
+        }
         let front_end = self.front_end.map(Mutex::into_inner);
         #[cfg(feature = "client")]
         let front_end = front_end.or_else(|| listener.as_ref()?.front_end());
@@ -524,6 +538,8 @@ impl Builder {
             #[cfg(feature = "client")]
             listener,
             runner: Runner::start_with(node, spin, front_end)?,
+            #[cfg(feature = "client")]
+            monitoring,
             cpus: CpuMask::current(),
         })
     }

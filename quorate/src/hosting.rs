@@ -23,6 +23,13 @@ impl Template {
                 "shards do not support a front end: remove the call to `front_end`",
             ));
         }
+        if builder.monitoring.is_some() {
+            return Err(OptionError::new(
+                "monitoring",
+                "shards do not support a monitoring port: remove the call to `monitoring`, and use \
+                 each shard's `Handle::health` and `Handle::metrics`",
+            ));
+        }
         if builder.options.is_none() {
             builder.adjustments.0.insert(0, Box::new(defaults));
         }

@@ -134,6 +134,9 @@
 //! [versions](StateMachine::versions), restart the replicas one by one, and then call
 //! [`Handle::activate`].
 //!
+//! [`Builder::monitoring`] gives a replica a status page, Prometheus metrics and health probes. Add
+//! your service's own problems to them with [`Handle::report_problems`].
+//!
 //! Replicas authenticate each other with [`Builder::secret`], and clients authenticate with
 //! [`Builder::client_secret`]. `Builder::tls`, which requires the `tls` feature, encrypts both
 //! kinds of connection.
@@ -154,6 +157,8 @@ mod executor;
 #[cfg(feature = "client")]
 #[doc(hidden)]
 pub mod hosting;
+#[cfg(feature = "client")]
+mod monitoring;
 #[cfg(feature = "client")]
 mod remote;
 #[cfg(feature = "tcp")]
@@ -212,14 +217,16 @@ pub mod members {
     pub use quorate_replica::{INIT_GRACE, Initialized, Leadership};
 }
 
-/// A replica's status and notifications. See [`Handle::status`] and [`Handle::subscribe`].
+/// A replica's status, health and notifications. See [`Handle::status`], [`Handle::health`] and
+/// [`Handle::subscribe`].
 pub mod status {
     pub use quorate_consensus::{RoleName, Versions};
     pub use quorate_pmem_log::LogStatistics;
     pub use quorate_replica::{
-        Availability, BUCKET_BOUNDS, Buckets, CheckpointStatus, Counters, Latencies, Notification,
-        PeerStatus, Problem, Quantiles, SnapshotTransfer, Stage, StageLatency, Status,
-        Subscription,
+        ApplicationProblem, Availability, BUCKET_BOUNDS, Buckets, CheckpointStatus, ClientTraffic,
+        Counters, EVIDENCE_TIMEOUT, Latencies, Notification, PeerStatus, Problem, Quantiles,
+        Report, ServiceInfo, Severity, SnapshotTransfer, Stage, StageLatency, Status, Subscription,
+        Verdict,
     };
 }
 
@@ -260,17 +267,18 @@ pub mod errors {
 
 /// A replica's metrics in the Prometheus text format.
 ///
-/// [`Handle::metrics`] returns the built-in metrics. To export your own as well, add them to the
-/// same page:
+/// [`Handle::metrics`] and the monitoring port return the built-in metrics. To export your own as
+/// well, add them to the same page:
 ///
 /// ```
 /// use quorate::Handle;
-/// use quorate::metrics::Page;
+/// use std::sync::Arc;
+/// use std::sync::atomic::{AtomicU64, Ordering};
 ///
-/// fn metrics(replica: &Handle, waiting_jobs: usize) -> String {
-///     let mut page = Page::new(&replica.status());
-///     page.gauges([("jobs_waiting", "Jobs in the queue.", waiting_jobs as f64)]);
-///     page.into_text()
+/// fn export(replica: &Handle, jobs: Arc<AtomicU64>) {
+///     replica.add_metrics(move |page, _status| {
+///         page.counters([("jobs_done_total", "Finished jobs.", jobs.load(Ordering::Relaxed))]);
+///     });
 /// }
 /// ```
 pub mod metrics {

@@ -46,6 +46,14 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
+    /// The monitoring port could not be opened.
+    #[error("cannot listen for metrics at {address}: {source}{}", listen_advice(.source))]
+    MonitoringPort {
+        /// The address that was passed to [`Builder::monitoring`](crate::Builder::monitoring).
+        address: String,
+        /// The cause.
+        source: io::Error,
+    },
     /// A file other than the log could not be used, such as a shard's member list or the shared
     /// memory file.
     #[error("{}: {source}", path.display())]

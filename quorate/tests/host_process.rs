@@ -10,12 +10,13 @@ use quorate_rig::machines::Counter;
 use quorate_rig::{TIMEOUT, init, loopback_addresses};
 use quorate_shards::Host;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::env::set_current_dir;
 use std::fs;
 use std::io::{self, Read};
 use std::net::TcpStream;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
 
@@ -148,4 +149,35 @@ fn relative_directories_survive_chdir() {
 
     assert_eq!(fs::read_dir(&elsewhere).unwrap().count(), 0);
     set_current_dir("/").unwrap();
+}
+
+#[test]
+fn full_client_port_names_its_limit() {
+    let _process = PROCESS.lock();
+    let directory = tempfile::tempdir().unwrap();
+    let builder = alone(directory.path()).clients("127.0.0.1:0");
+    let replica = builder.client_secret("the secret of the clients").start(Counter::default());
+    let replica = replica.inspect(|it| init(&it.handle())).unwrap();
+
+    // With this limit, clients may only use the descriptors below 128.
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(256), ..limit }).unwrap();
+    let files = std::iter::repeat_with(|| fs::File::open("/dev/null").unwrap());
+    let files: Vec<_> = files.take_while(|file| file.as_raw_fd() < 128).collect();
+    let mut options = quorate::ClientOptions::new([replica.clients_address().unwrap().to_string()]);
+    options.secret = Some("the secret of the clients".into());
+    let client = Client::with_options(options).unwrap();
+    quorate_rig::until("the client's error", || {
+        let outcome = client.with_timeout(TIMEOUT / 100).propose(b"add").wait();
+        outcome.unwrap_err().to_string().contains("its limit on open files")
+    });
+    quorate_rig::until("the problem", || {
+        replica.status().unhealthy_reason().contains("its limit on open files")
+    });
+    assert!(!replica.metrics().contains("quorate_client_connections_rejected_total 0"));
+
+    drop(files);
+    setrlimit(Resource::Nofile, limit).unwrap();
+    client.with_timeout(TIMEOUT).propose(b"add").wait().unwrap();
+    quorate_rig::until("the end of the problem", || replica.status().problem.is_none());
 }

@@ -11,6 +11,7 @@ mod faults;
 #[cfg(feature = "typed")]
 mod formats;
 mod front_end;
+mod health;
 mod init;
 mod lifecycle;
 mod optional_methods;

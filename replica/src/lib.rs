@@ -17,7 +17,7 @@
 //! | `state` | the replicated state: state machine, sessions, time and digests |
 //! | `checkpoint` | the worker that writes, reads and restores checkpoints |
 //! | [`threads`] | the main thread and the standby thread |
-//! | `status` | the status and [`metrics`] |
+//! | `status` | the status, the health verdict and [`metrics`] |
 //! | `offline` | recovery, replay and restore of a stopped replica's directory |
 //!
 //! The tests check these guarantees:
@@ -89,8 +89,9 @@ pub use status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};
 pub use status::{
-    Availability, CheckpointStatus, CheckpointTaken, Counters, Latencies, PeerStatus, Problem,
-    SnapshotTransfer, Status,
+    ApplicationProblem, Availability, CheckpointStatus, CheckpointTaken, ClientTraffic, Counters,
+    EVIDENCE_TIMEOUT, Latencies, PeerStatus, Problem, Report, ServiceInfo, Severity,
+    SnapshotTransfer, Status, Verdict,
 };
 pub use threads::front_end::FrontEnd;
 pub use threads::runner::Runner;

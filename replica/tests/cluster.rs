@@ -195,7 +195,7 @@ fn leadership_transfers_on_request_and_to_eligible_replicas() {
     let old = leader(&replicas).unwrap();
     let new = (old + 1) % 3;
     let mut notifications = handles[new].subscribe();
-    handles[new].set_app_tag(4_711);
+    handles[new].set_app_tag(4_712);
     let to = handles[new].status().node;
     let answer = handles[old].transfer(Some(to)).wait().unwrap();
     assert_eq!(answer, to);
@@ -207,7 +207,7 @@ fn leadership_transfers_on_request_and_to_eligible_replicas() {
     handles[old].propose(b"second").wait().unwrap();
     until("the application tag arrives", || {
         let status = handles[old].status();
-        status.peers.iter().any(|peer| peer.node == to && peer.app_tag == 4_711)
+        status.peers.iter().any(|peer| peer.node == to && peer.app_tag == 4_712)
     });
 
     // A leader that is no longer eligible transfers leadership to a replica that is.

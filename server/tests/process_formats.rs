@@ -5,7 +5,6 @@ use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
 use quorate_cli::config::Config;
 use quorate_cli::local::manifest::Manifest;
-use quorate_cli::problem::ServerStatus;
 use quorate_machine::KvMachine;
 use quorate_store::{Item, Limits};
 use quorate_support::{generation, generations, recorded};
@@ -255,7 +254,8 @@ fn every_status_parses() {
     for generation in generations().iter().filter(|generation| !generation.ends_with("4")) {
         let text = fs::read_to_string(generation.join("status.json")).unwrap();
         let json: Value = serde_json::from_str(&text).unwrap();
-        let status = ServerStatus::from_json(&json).unwrap().to_json().unwrap();
+        let report: quorate::status::Report = serde_json::from_str(&text).unwrap();
+        let status = serde_json::to_value(report).unwrap();
         assert_keeps_fields(&status, &json, "status");
     }
 }
@@ -341,7 +341,7 @@ fn record_a_generation() {
 
     let cluster = Cluster::start("formats-status", "file");
     let status = quorate_cli::admin::status(&cluster.address(1)).unwrap();
-    let mut json = status.to_json().unwrap();
+    let mut json = serde_json::to_value(status).unwrap();
     json["server"]["directory"] = json!("/var/lib/quorate/log");
     fs::write(folder.join("status.json"), format!("{json}\n")).unwrap();
 }

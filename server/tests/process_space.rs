@@ -4,9 +4,8 @@
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
-use quorate::NodeId;
-use quorate_cli::problem::ServerProblem;
 use quorate_pmem_log::StorageBackend;
+use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -72,10 +71,9 @@ fn fill(client: &mut Client) -> i64 {
     }
 }
 
-fn wait_for_problem(cluster: &Cluster, node: u16, is_it: impl Fn(Option<&ServerProblem>) -> bool) {
+fn wait_for_problem(cluster: &Cluster, node: u16, is_it: impl Fn(&Value) -> bool) {
     cluster.wait("a status", || {
-        is_it(quorate_cli::admin::status(&cluster.address(node)).ok()?.server_problem())
-            .then_some(())
+        is_it(&serde_json::to_value(cluster.report(node)?.problem).unwrap()).then_some(())
     });
 }
 
@@ -89,9 +87,7 @@ fn long_one_small_disk_rejects_data_at_every_replica_and_deletions_end_that() {
     let jobs = fill(&mut client);
     assert!(jobs >= 30, "only {jobs} jobs");
     for node in 1..=3 {
-        wait_for_problem(&cluster, node, |it| {
-            matches!(it, Some(ServerProblem::DiskLow { node: NodeId(3), .. }))
-        });
+        wait_for_problem(&cluster, node, |it| it["kind"] == "disk_low" && it["node"] == 3);
     }
 
     // These reach the log before they are refused, and together exceed the small disk.
@@ -113,7 +109,7 @@ fn long_one_small_disk_rejects_data_at_every_replica_and_deletions_end_that() {
     ran(&["backup", &cluster.address(3), &text(&cluster.root.path().join("backup"))], 0);
 
     assert_eq!(client.reply("DEL jobs"), Reply::Integer(1));
-    (1..=3).for_each(|node| wait_for_problem(&cluster, node, |problem| problem.is_none()));
+    (1..=3).for_each(|node| wait_for_problem(&cluster, node, |problem| problem.is_null()));
     assert!(fill(&mut self::client(&cluster, 2)) >= 30);
     cluster.converged();
     assert_eq!(cluster.report(3).unwrap().checkpoints.failed, 0);
@@ -132,7 +128,7 @@ fn long_a_small_disk_limits_the_data_while_its_replica_is_down_until_that_is_rem
     assert!(fill(&mut client) < 2 * jobs);
 
     assert!(cluster.member(&["remove", "3"]).status.success());
-    wait_for_problem(&cluster, 1, |it| !matches!(it, Some(ServerProblem::DiskLow { .. })));
+    wait_for_problem(&cluster, 1, |it| it["kind"] != "disk_low");
     assert!(fill(&mut client) > 2 * jobs);
 }
 
@@ -201,7 +197,7 @@ fn long_other_files_limit_the_data_only_on_the_disks_of_a_majority() {
     let crowd = |node| fs::write(ballast(node), vec![0; 80 * MIB as usize]).unwrap();
 
     crowd(3);
-    wait_for_problem(&cluster, 3, |it| matches!(it, Some(ServerProblem::DiskTooSmall { .. })));
+    wait_for_problem(&cluster, 3, |it| it["kind"] == "disk_too_small");
     assert!(client.reply("SET key value").is_ok());
 
     crowd(2);

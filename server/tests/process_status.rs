@@ -5,9 +5,6 @@ use crate::process::{self, Cluster, quorate};
 use quorate::Slot;
 use quorate::status::{RoleName, Status};
 use quorate_cli::admin::{Poll, status};
-use quorate_cli::problem::{ServerProblem, ServerStatus};
-use quorate_server::node::health::{CONNECTED, SOUND};
-use quorate_server::node::verdict::unavailable_voter;
 use serde_json::Value;
 use std::process::Output;
 
@@ -147,10 +144,8 @@ fn without_problems(cluster: &Cluster) -> String {
 
 /// The output of the command for these replicas.
 fn output_for(replicas: &[Status]) -> String {
-    let poll = |one: &Status| Poll {
-        address: one.node.to_string(),
-        status: Ok(ServerStatus::new(one.clone(), one.problem.clone().map(Into::into))),
-    };
+    let poll =
+        |one: &Status| Poll { address: one.node.to_string(), status: Ok(one.clone().into()) };
     status::text(&replicas.iter().map(poll).collect::<Vec<_>>())
 }
 
@@ -253,34 +248,6 @@ fn unreachable_replicas_and_missing_addresses_are_different_errors() {
     assert_eq!(output.status.code(), Some(2), "{printed}");
     assert!(printed.contains("there is no cluster in"), "{printed}");
     assert!(printed.contains("--addr HOST:PORT"), "{printed}");
-}
-
-#[test]
-fn vote_of_an_earlier_ballot_is_no_evidence_unless_the_voter_knows_the_commit() {
-    let cluster = Cluster::start("status-earlier-ballot", "file");
-    Client::new(&cluster.address(1)).insist("SET key value");
-    let mut leader = cluster.wait("evidence at the leader", || {
-        let mut report = cluster.report(cluster.leader())?;
-        // The status hides the tags.
-        report.peers.iter_mut().for_each(|peer| peer.app_tag = SOUND | CONNECTED);
-        let has_evidence = unavailable_voter(&report, report.commit_slot).is_none();
-        (has_evidence && report.commit_slot > Slot::ZERO).then_some(report)
-    });
-    let slot = leader.commit_slot;
-    let node = leader.peers[0].node;
-    let behind = Some(ServerProblem::VoterBehind { node, slot });
-
-    leader.ballot.round += 1;
-    leader.peers[0].commit_slot = Slot::ZERO;
-    leader.peers[1].commit_slot = slot;
-    assert_eq!(unavailable_voter(&leader, slot), behind);
-
-    leader.peers[0].vote = (leader.ballot, slot);
-    assert_eq!(unavailable_voter(&leader, slot), None);
-
-    // A voter that is still fetching the state.
-    leader.peers[0].applied_slot = Slot::ZERO;
-    assert_eq!(unavailable_voter(&leader, slot), behind);
 }
 
 #[test]

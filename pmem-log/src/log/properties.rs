@@ -1,10 +1,13 @@
 //! Accessors for an open log's state and statistics.
 
 use super::Log;
-use crate::api::{Durability, LogStatistics, Lsn, StorageBackend};
+use crate::api::{Durability, LogStatistics, Lsn, SUPERBLOCK_NAME, StorageBackend};
 use crate::index::Place;
 use crate::medium::Medium;
+use crate::segments::segment_name;
 use quorate_consensus::Slot;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 impl Log {
@@ -24,6 +27,26 @@ impl Log {
     #[must_use]
     pub fn shared_medium(&self) -> Arc<dyn Medium> {
         Arc::clone(&self.medium)
+    }
+
+    /// The log's directory, or `None` if it is in memory.
+    #[must_use]
+    pub fn directory(&self) -> Option<PathBuf> {
+        let superblock = self.medium.path(SUPERBLOCK_NAME);
+        superblock.parent().filter(|_| self.medium() != StorageBackend::Memory).map(PathBuf::from)
+    }
+
+    /// Whether a restart would find this log. It is false once the directory was moved or replaced,
+    /// or if the superblock or the first or last segment was deleted.
+    ///
+    /// # Errors
+    /// If the directory cannot be examined.
+    pub fn is_in_place(&self) -> io::Result<bool> {
+        let created = || self.segments.iter().filter(|segment| segment.area.is_some());
+        let ends = [created().next(), created().next_back()];
+        let ends: Vec<_> = ends.into_iter().flatten().map(|it| segment_name(it.number)).collect();
+        let names: Vec<_> = ends.iter().map(String::as_str).chain([SUPERBLOCK_NAME]).collect();
+        self.medium.is_in_place(&names)
     }
 
     /// The lowest slot from which every slot up to the last one can be read. If there is no such

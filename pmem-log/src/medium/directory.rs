@@ -81,6 +81,20 @@ impl Directory {
         rustix::fs::fstatvfs(&self.handle).ok().filter(|space| space.f_blocks > 0).map(free)
     }
 
+    /// Only looks up cached names. Listing the directory would need a descriptor, and could wait for
+    /// a thread that is changing it.
+    pub(super) fn is_in_place(&self, names: &[&str]) -> io::Result<bool> {
+        let check = || {
+            let (own, found) = (self.handle.metadata()?, fs::metadata(&self.path)?);
+            names.iter().try_for_each(|name| fs::metadata(self.path(name)).map(drop))?;
+            Ok((own.dev(), own.ino()) == (found.dev(), found.ino()))
+        };
+        check().or_else(|error: io::Error| match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Ok(false),
+            _ => Err(error),
+        })
+    }
+
     pub(super) fn unsafe_shutdowns(&self) -> io::Result<Option<UnsafeShutdowns>> {
         let device = self.handle.metadata()?.dev();
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));

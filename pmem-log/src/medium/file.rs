@@ -88,6 +88,10 @@ impl Medium for FileMedium {
         self.directory.free_bytes()
     }
 
+    fn is_in_place(&self, names: &[&str]) -> io::Result<bool> {
+        self.directory.is_in_place(names)
+    }
+
     fn open(&self, name: &str) -> io::Result<Arc<dyn Area>> {
         let file = self.directory.open_file(name, self.writable)?;
         if self.writable {

@@ -173,6 +173,13 @@ impl Medium for MappedMedium {
         }
     }
 
+    fn is_in_place(&self, names: &[&str]) -> io::Result<bool> {
+        match &self.location {
+            Location::Directory(directory) => directory.is_in_place(names),
+            Location::Memory(_) => Ok(true),
+        }
+    }
+
     fn open(&self, name: &str) -> io::Result<Arc<dyn Area>> {
         match &self.location {
             Location::Directory(directory) => {

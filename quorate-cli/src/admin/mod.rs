@@ -15,11 +15,10 @@ pub mod transfer;
 
 use crate::local::selection;
 use crate::output::escape;
-use crate::problem::ServerStatus;
-use crate::verdict::{EVIDENCE_TIMEOUT, Verdict};
 use anyhow::{Result, anyhow, bail};
 use credentials::Credentials;
 use quorate::members::MemberChange;
+use quorate::status::{EVIDENCE_TIMEOUT, Report, Verdict};
 use quorate::status::{RoleName, Status};
 use quorate_resp::TLS_REQUIRED;
 use quorate_resp::tls::client::{
@@ -455,27 +454,23 @@ pub fn confirm_backup(address: &str) -> Result<(), AdminError> {
 ///
 /// # Errors
 /// [`AdminError`].
-pub fn status(address: &str) -> Result<ServerStatus, AdminError> {
+pub fn status(address: &str) -> Result<Report, AdminError> {
     fetch_status(address, "STATUS", TIMEOUT)
 }
 
 /// Like [`status`], but with a longer timeout, for commands that cannot continue without this
 /// replica.
-fn required_status(address: &str) -> Result<ServerStatus, AdminError> {
+fn required_status(address: &str) -> Result<Report, AdminError> {
     fetch_status(address, "STATUS", REPLY_TIMEOUT)
 }
 
 /// Like [`status`], but includes the health verdict. The replica may commit a no-op write to
 /// compute it.
-fn health(address: &str) -> Result<ServerStatus, AdminError> {
+fn health(address: &str) -> Result<Report, AdminError> {
     fetch_status(address, "HEALTH", EVIDENCE_TIMEOUT + TIMEOUT)
 }
 
-fn fetch_status(
-    address: &str,
-    command: &str,
-    timeout: Duration,
-) -> Result<ServerStatus, AdminError> {
+fn fetch_status(address: &str, command: &str, timeout: Duration) -> Result<Report, AdminError> {
     let mut reader = request(address, &["QUORATE", command], timeout)?;
     let line = read_line(&mut reader)?;
     let length: usize = line
@@ -487,7 +482,7 @@ fn fetch_status(
     let mut text = vec![0; length];
     reader.read_exact(&mut text)?;
     let status = serde_json::from_slice(&text)
-        .and_then(|json| ServerStatus::from_json(&escape_json(json)))
+        .and_then(|json| serde_json::from_value(escape_json(json)))
         .map_err(|error| AdminError::Reply(error.to_string()))?;
     selection::check(address, &status)?;
     Ok(status)
@@ -499,7 +494,7 @@ pub struct Poll {
     /// Client address of the replica.
     pub address: String,
     /// Its status, or why there is none.
-    pub status: Result<ServerStatus, AdminError>,
+    pub status: Result<Report, AdminError>,
 }
 
 impl Poll {

@@ -1,8 +1,8 @@
 //! `quorate rebuild`: replaces a diverged replica's state with a copy from its peers.
 
+use super::status::explain;
 use crate::admin::{self, AdminError};
 use crate::arguments::RebuildArgs;
-use crate::problem::explain;
 use anyhow::{Result, bail};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

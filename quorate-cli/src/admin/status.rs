@@ -6,12 +6,12 @@ mod snapshots;
 use crate::admin::{self, AdminError, Poll};
 use crate::arguments::{Requirement, StatusArgs};
 use crate::local::selection;
-use crate::problem::{ServerProblem, ServerStatus, explain};
+use crate::output::or_dash;
 use anyhow::{Result, bail};
 use bytesize::ByteSize;
 use quorate::NodeId;
 use quorate::options::Durability;
-use quorate::status::{PeerStatus, Problem, Status};
+use quorate::status::{self, PeerStatus, Problem, Status};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
@@ -126,7 +126,7 @@ impl Notices {
             notices.degradations.clone_from(&verdict.degradations);
             notices.warnings.clone_from(&verdict.warnings);
         } else if let Ok(status) = &poll.status
-            && let Some(problem) = status.server_problem()
+            && let Some(problem) = &status.problem
         {
             if problem.is_degradation() {
                 notices.degradations.push(explain(status));
@@ -168,7 +168,7 @@ fn json(polls: &[Poll]) -> String {
         .iter()
         .map(|poll| match &poll.status {
             Ok(status) => {
-                let mut value = status.to_json().unwrap_or_default();
+                let mut value = serde_json::to_value(status).unwrap_or_default();
                 value["address"] = poll.address.clone().into();
                 value["reachable"] = true.into();
                 value
@@ -282,8 +282,8 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
 /// How far back a point-in-time restore can go, using the replica with the longest history.
 fn history(polls: &[Poll]) -> Option<String> {
     let cluster = admin::newest(polls)?.cluster;
-    let has_log = |it: &&ServerStatus| {
-        let is_gone = matches!(it.server_problem(), Some(ServerProblem::DirectoryGone { .. }));
+    let has_log = |it: &&status::Report| {
+        let is_gone = matches!(it.problem, Some(Problem::DirectoryGone { .. }));
         it.cluster == cluster && !is_gone
     };
     let replicas = polls.iter().flat_map(|poll| &poll.status).filter(has_log);
@@ -340,9 +340,8 @@ pub(crate) fn lag(status: &Status, leader: &Status) -> Option<u64> {
 }
 
 /// A row of the table, without the address.
-fn row(status: &ServerStatus, leader: Option<&Status>) -> String {
-    let lag = leader.and_then(|leader| lag(status, leader));
-    let lag = lag.map_or_else(|| "-".to_string(), |lag| lag.to_string());
+fn row(status: &status::Report, leader: Option<&Status>) -> String {
+    let lag = or_dash(leader.and_then(|leader| lag(status, leader)));
     let mut peers = leader.iter().flat_map(|leader| &leader.peers);
     let is_passive = peers.any(|peer| peer.node == status.node && peer.passive);
     let passive = if is_passive { " (passive follower)" } else { "" };
@@ -355,8 +354,8 @@ fn row(status: &ServerStatus, leader: Option<&Status>) -> String {
         status.ballot.to_string(),
         status.commit_slot.0,
         status.applied_slot.0,
-        status.server.keys,
-        ByteSize(status.server.data_bytes).to_string(),
+        or_dash(status.server.keys),
+        or_dash(status.server.data_bytes.map(ByteSize)),
         status.storage_backend.to_string(),
         transports(status),
     )
@@ -470,8 +469,8 @@ fn is_any_leader_known(polls: &[Poll]) -> bool {
 
 /// Whether the replica has replied with a problem that is worse than a warning.
 fn has_problem(poll: &Poll) -> bool {
-    let problem = poll.status.as_ref().ok().and_then(ServerStatus::server_problem);
-    problem.is_some_and(|problem| !ServerProblem::is_warning(problem))
+    let problem = poll.status.as_ref().ok().and_then(|status| status.problem.as_ref());
+    problem.is_some_and(|problem| !problem.is_warning())
 }
 
 /// Why a member is unreachable, or the problem that it reports.
@@ -564,6 +563,11 @@ fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
             status.node, poll.address, newest.node
         )
     })
+}
+
+/// The problem in `status` and its hint; empty if there is no problem.
+pub(super) fn explain(status: &Status) -> String {
+    status.problem.as_ref().map(Problem::with_hint).unwrap_or_default()
 }
 
 fn reason(poll: &Poll, status: &Status) -> String {

@@ -85,7 +85,7 @@ mod tests {
             client: address(name),
         };
         status.addresses = vec![member(2, "b"), member(3, "c")];
-        known.status = Ok(crate::problem::ServerStatus::new(status, None));
+        known.status = Ok(status.into());
 
         let down = |name: &str| Poll {
             address: address(name),

@@ -4,7 +4,6 @@ use crate::admin::init::{self, Grace, InitReply};
 use crate::admin::{self, Poll};
 use crate::arguments::ClusterArgs;
 use crate::config::{check_followers, check_transport};
-use crate::hint::Hint;
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
 use crate::local::processes::{ClusterProcesses, ReplicaProcess};

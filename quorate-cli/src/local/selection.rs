@@ -8,8 +8,8 @@ use crate::admin::AdminError;
 use crate::config::Config;
 use crate::local::manifest::Manifest;
 use crate::output::escape;
-use crate::problem::ServerStatus;
 use crate::shell::quoted;
+use quorate::status::Report;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -38,7 +38,7 @@ fn cluster_directory(data: &Path) -> Option<&Path> {
 }
 
 /// Fails if the replica at `address`, which sent `status`, is not part of the selected cluster.
-pub(crate) fn check(address: &str, status: &ServerStatus) -> Result<(), AdminError> {
+pub(crate) fn check(address: &str, status: &Report) -> Result<(), AdminError> {
     let Some((expected, addresses)) = SELECTED.get() else { return Ok(()) };
     let data = Path::new(&status.server.directory);
     // Also check a short path such as `/data`, which cannot belong to the selected cluster.

@@ -6,6 +6,7 @@ use super::socket::Socket;
 #[cfg(feature = "rdma")]
 use super::stream_tasks::StreamTasks;
 use super::threads::{Balancer, PortThread, new_runtime};
+use super::traffic::{Limit, Traffic};
 #[cfg(feature = "rdma")]
 use super::upgrade::StreamPort;
 use super::wire::{
@@ -28,12 +29,16 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// The maximum number of client connections to a port. Additional connections are closed after
+/// The maximum number of client connections to a port. Additional clients get an error after
 /// their handshake.
 pub const CLIENTS_MAX: usize = 4096;
 /// Maximum number of connections that are still in their handshake. Beyond that, each new
 /// connection evicts the oldest.
 const GREETINGS_MAX: usize = 256;
+/// Maximum number of connections that borrow a reserved file descriptor, so that we can tell their
+/// clients that the port is full. Each has [`REFUSAL_TIMEOUT`] for its handshake.
+const REFUSALS_MAX: usize = 4;
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of in-flight requests per connection. At this limit, the replica stops
 /// reading from the socket until a request completes.
 pub const IN_FLIGHT_MAX: usize = 1024;
@@ -198,6 +203,8 @@ impl Listener {
         let address = listener.local_addr()?;
 
         let port = Port::new(Box::new(router), guard, streams.as_ref().map(StreamPort::offer));
+        // A port that several shards share belongs to none of them.
+        let report = Arc::clone(&port.traffic).report_to(port.router.route(None).ok());
         let spawner = Spawner::of(streams.as_ref());
         let stream_tasks = spawner.clone().run();
         let mut balancer = Balancer::default();
@@ -206,7 +213,7 @@ impl Listener {
         for _ in 1..thread_count {
             let runtime = new_runtime()?;
             balancer.add(&runtime);
-            threads.push(PortThread::start(runtime, std::future::pending())?);
+            threads.push(PortThread::start("quorate-clients", runtime, std::future::pending())?);
         }
         let serve_port = async move {
             let pending_logins = PendingLogins::default();
@@ -214,9 +221,10 @@ impl Listener {
                 () = accept(listener, streams, port, &balancer, &pending_logins) => {}
                 () = pending_logins.expire() => {}
                 () = stream_tasks => {}
+                () = report => {}
             }
         };
-        threads.insert(0, PortThread::start(runtime, serve_port)?);
+        threads.insert(0, PortThread::start("quorate-clients", runtime, serve_port)?);
         Ok(Self {
             address,
             #[cfg(feature = "rdma")]
@@ -251,8 +259,9 @@ struct Port {
     reply_bytes: AtomicUsize,
     /// A permit for each of [`CLIENTS_MAX`].
     places: Arc<Semaphore>,
-    /// Number of failed handshakes.
-    refused: AtomicUsize,
+    /// The connections that are being told that there is no descriptor for them.
+    refusals: PendingLogins,
+    traffic: Arc<Traffic>,
 }
 
 impl Port {
@@ -264,7 +273,8 @@ impl Port {
             request_bytes: Semaphore::new(PORT_REQUEST_BYTES_MAX),
             reply_bytes: AtomicUsize::new(0),
             places: Arc::new(Semaphore::new(CLIENTS_MAX)),
-            refused: AtomicUsize::new(0),
+            refusals: PendingLogins::default(),
+            traffic: Arc::default(),
         })
     }
 }
@@ -336,7 +346,7 @@ async fn accept(
     pending_logins: &PendingLogins,
 ) {
     loop {
-        let accept_tcp = accept_socket(&listener, pending_logins, balancer);
+        let accept_tcp = accept_socket(&listener, &port, pending_logins, balancer);
         let accepted = match &mut streams {
             None => accept_tcp.await,
             Some(streams) => tokio::select! {
@@ -361,39 +371,55 @@ async fn accept(
 
 async fn accept_socket(
     listener: &sockets::Listener,
+    port: &Arc<Port>,
     pending_logins: &PendingLogins,
     balancer: &Balancer,
 ) -> io::Result<(Accepted, LoginFlag, Spawner)> {
-    let (socket, peer) = pending_logins.accept(listener).await;
+    let (socket, peer) = loop {
+        match pending_logins.accept_or_refuse(listener).await {
+            Ok(admitted) => break admitted,
+            Err(Some(socket)) => refuse(socket, port).await,
+            Err(None) => {}
+        }
+    };
     let (mut socket, runtime) = balancer.assign(socket)?;
     let login = socket.login_flag();
     Ok((Accepted { stream: Box::new(Socket(socket)), peer }, login, Spawner::on(runtime)))
 }
 
+/// Tells a client that the port has no file descriptor for it. With TLS, that takes a handshake.
+async fn refuse(socket: std::net::TcpStream, port: &Arc<Port>) {
+    let error = port.traffic.on_rejected(Limit::Descriptors);
+    // Leave the descriptors of the peers and of the log alone.
+    let Ok(socket) = sockets::Port::Monitoring.renumber(socket) else { return };
+    let guard = port.guard.clone();
+    let explain = async move {
+        let stream = Box::new(tokio::net::TcpStream::from_std(socket)?);
+        Greeting::accept(stream, &guard).await?.refuse(&error).await
+    };
+    port.refusals
+        .greet(REFUSALS_MAX, async { drop(timeout(REFUSAL_TIMEOUT, explain).await) })
+        .await;
+}
+
 /// Runs the handshake, then starts serving the connection if the port has capacity for it.
 async fn greet(accepted: Accepted, login: LoginFlag, port: Arc<Port>, spawner: Spawner) {
     let Accepted { stream, peer } = accepted;
-    match Greeting::accept(stream, &port.guard).await {
-        Ok(greeting) => {
-            let Ok(place) = Arc::clone(&port.places).try_acquire_owned() else { return };
-            login.set(true);
-            spawner.clone().spawn_connection(async move {
-                // A client may disconnect at any time.
-                let _ = serve(greeting, port, spawner).await;
-                drop(place);
-            });
-        }
-        Err(error) => {
-            let total = port.refused.fetch_add(1, Ordering::Relaxed) + 1;
-            if total.is_power_of_two() {
-                tracing::warn!(
-                    %peer, %error, total,
-                    "rejected a client connection because its handshake failed; if this is one of \
-                     your clients, check its port, secret and TLS settings"
-                );
-            }
-        }
-    }
+    let mut greeting = match Greeting::accept(stream, &port.guard).await {
+        Ok(greeting) => greeting,
+        Err(error) => return port.traffic.on_failed_handshake(peer, &error),
+    };
+    let Ok(place) = Arc::clone(&port.places).try_acquire_owned() else {
+        return drop(greeting.refuse(&port.traffic.on_rejected(Limit::Clients)).await);
+    };
+    login.set(true);
+    port.traffic.on_accepted();
+    spawner.clone().spawn_connection(async move {
+        // A client may disconnect at any time.
+        let _ = serve(greeting, Arc::clone(&port), spawner).await;
+        port.traffic.on_closed();
+        drop(place);
+    });
 }
 
 async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io::Result<()> {
@@ -488,6 +514,7 @@ async fn read(
             queries.remove(&id);
             continue;
         }
+        answers.port.traffic.commands.fetch_add(1, Ordering::Relaxed);
         let mut call = Call::submit(&answers.handle, request).ok_or(io::ErrorKind::InvalidData)?;
         if queries.len() >= 2 * IN_FLIGHT_MAX {
             queries.retain(|_, wanted| !wanted.is_closed());
@@ -511,6 +538,9 @@ async fn read(
                 },
             };
             let outcome = owner.limit(outcome);
+            if outcome.is_err() {
+                owner.port.traffic.errors.fetch_add(1, Ordering::Relaxed);
+            }
             let message = ReplicaMessage::outcome(&owner.handle, call.id, outcome);
             // The connection may have closed.
             let _ = sender.send(owner.count(&message, Some(place)));

@@ -46,6 +46,7 @@ mod state;
 #[cfg(feature = "rdma")]
 mod stream_tasks;
 mod threads;
+mod traffic;
 #[cfg(feature = "rdma")]
 mod upgrade;
 mod wire;
@@ -63,5 +64,6 @@ pub(crate) use handshake::Guard;
 pub use listener::{CLIENTS_MAX, IN_FLIGHT_MAX};
 pub use listener::{Listener, RouteError, Router};
 pub use request::{ClientNetwork, ClientOptions};
+pub(crate) use threads::{PortThread, new_runtime};
 #[cfg(feature = "rdma")]
 pub(crate) use upgrade::StreamPort;

@@ -12,25 +12,26 @@ use tokio::net::TcpStream;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
 
-pub(super) fn new_runtime() -> io::Result<Runtime> {
+pub(crate) fn new_runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
 /// A running thread. Dropping it cancels its tasks, and waits for it to exit.
 #[derive(Debug)]
-pub(super) struct PortThread {
+pub(crate) struct PortThread {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl PortThread {
     /// Starts a thread that runs `work` and the tasks of `runtime`.
-    pub(super) fn start(
+    pub(crate) fn start(
+        name: &str,
         runtime: Runtime,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<Self> {
         let (stop, stopped) = oneshot::channel();
-        let thread = quorate_ffi::thread::spawn("quorate-clients", move || {
+        let thread = quorate_ffi::thread::spawn(name, move || {
             runtime.block_on(async {
                 tokio::select! {
                     () = work => {}

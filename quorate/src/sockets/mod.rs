@@ -7,11 +7,13 @@ mod buffers;
 mod connection;
 #[cfg(feature = "tokio")]
 mod listener;
+mod lockout;
 #[cfg(feature = "tokio")]
 mod pending_logins;
 #[cfg(all(test, feature = "tokio"))]
 mod tests;
 
+pub use lockout::{Culprit, LockoutDetector};
 pub use quorate_transport_tcp::connections::{Arrival, MONITORING_CONNECTIONS_MAX, Port};
 pub use quorate_transport_tcp::listen_addresses;
 #[cfg(feature = "tokio")]

@@ -100,15 +100,23 @@ impl PendingLogins {
     /// of the oldest pending login. Cancelling this may close the new connection.
     pub async fn accept(&self, listener: &Listener) -> (Connection, SocketAddr) {
         loop {
-            let admitted = match listener.accept().await {
-                Arrival::Admitted(connection, peer) => Ok((connection, peer)),
-                Arrival::Refused(socket) => {
-                    listener.make_room(socket, || self.evict_oldest()).await
-                }
-            };
-            if let Ok(admitted) = admitted {
+            if let Ok(admitted) = self.accept_or_refuse(listener).await {
                 return admitted;
             }
+        }
+    }
+
+    /// Like [`PendingLogins::accept`], but also returns if a connection cannot be admitted.
+    ///
+    /// # Errors
+    /// See [`Listener::make_room`].
+    pub async fn accept_or_refuse(
+        &self,
+        listener: &Listener,
+    ) -> Result<(Connection, SocketAddr), Option<std::net::TcpStream>> {
+        match listener.accept().await {
+            Arrival::Admitted(connection, peer) => Ok((connection, peer)),
+            Arrival::Refused(socket) => listener.make_room(socket, || self.evict_oldest()).await,
         }
     }
 

@@ -37,11 +37,13 @@ const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 impl Handle {
     /// Resolves when this replica is ready to serve requests: its cluster has a leader, and it has
     /// applied everything that was acknowledged before the call. If the replica is [regaining its
-    /// vote](crate::NodeOptions::readmit), this also waits for that.
+    /// vote](crate::NodeOptions::readmit), this also waits for that, and for the end of any
+    /// [reported problem](Handle::report_problems) that is [`crate::Severity::NotReady`].
     ///
     /// There is no default timeout. The call waits for the cluster to be created, for a quorum, and
     /// for a restore of any size, unless you set a limit with [`Handle::with_timeout`]. It fails if
-    /// the replica stops, was removed or has diverged, or if its log or state machine has failed.
+    /// the replica stops, was removed or has diverged, if its log or state machine has failed, or if
+    /// its data directory was deleted.
     #[must_use]
     pub fn ready(&self) -> Pending<()> {
         let patient = if self.terms.is_explicit { self } else { &self.with_timeout(Duration::MAX) };
@@ -51,10 +53,14 @@ impl Handle {
     /// Succeeds if the cluster would keep serving without this replica. Call it before each step of
     /// a rolling restart. It does not reserve anything, so stop only one replica at a time.
     ///
-    /// To find out, the replica commits an empty write and checks that a quorum of the *other*
-    /// voters has persisted and applied it. If that does not happen before the timeout, the call
-    /// fails with [`Reason::QuorumAtRisk`]. It always fails for a voter in a cluster with one or
-    /// two voters, and always succeeds for a non-voting member.
+    /// To find out, the replica commits an empty write. Every *other* voter must persist and apply
+    /// it, be connected to all voters, and have no problem that is worse than a warning. If that
+    /// does not happen before the timeout, the call fails with [`Reason::QuorumAtRisk`]. It always
+    /// does so for a voter in a cluster with one or two voters, and always succeeds for a
+    /// non-voting member.
+    ///
+    /// It fails with [`Reason::Unhealthy`] if this voter's data directory was deleted, or if it has
+    /// a [reported problem](Handle::report_problems) that is worse than a warning.
     #[must_use]
     pub fn safe_to_stop(&self) -> Pending<()> {
         self.operate(|reply| Operation::SafeToStop { reply })
@@ -181,6 +187,7 @@ impl Handle {
 
     /// Writes a backup to `out` and flushes it, while commands continue. The backup contains every
     /// write that was acknowledged before the call. If `out` is a file, you still have to fsync it.
+    /// Once it is stored, call [`Handle::record_backup`].
     ///
     /// # Errors
     /// See [`BackupError`]. The backup also fails if there is no leader, or if `out` blocks for 30

@@ -10,8 +10,7 @@ use crate::client::subscription::Subscription;
 use crate::client::view::{Reader, View};
 use crate::clock;
 use crate::options::nanos;
-use crate::status::metrics::Page;
-use crate::status::{Availability, CheckpointTaken, Status};
+use crate::status::{Availability, CheckpointTaken};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Ballot, Change, NodeId, Slot, batch};
 use std::future::poll_fn;
@@ -283,7 +282,7 @@ impl Handle {
         self.operate(|reply| Operation::Blocks { slot, first, reply })
     }
 
-    /// Replaces the state of a [diverged](Status::diverged) replica with a peer's checkpoint.
+    /// Replaces the state of a [diverged](crate::Status::diverged) replica with a peer's checkpoint.
     /// Resolves when the rebuild has started. It is complete when the status no longer reports the
     /// divergence. Fails with [`crate::Reason::NotDiverged`] or [`crate::Reason::NoCheckpoints`].
     #[must_use]
@@ -296,8 +295,9 @@ impl Handle {
     /// must be the leader. [`crate::StateMachine::set_time_back`] decides what happens to
     /// deadlines.
     ///
-    /// Resolves when the leader has accepted the request; check [`Status::time_skew_ms`] for the
-    /// result. The request can be lost in a leader change, but it is safe to retry.
+    /// Resolves when the leader has accepted the request; check
+    /// [`crate::Status::time_skew_ms`] for the result. The request can be lost in a leader change,
+    /// but it is safe to retry.
     #[must_use]
     pub fn reset_time(&self) -> Pending<()> {
         self.operate(|reply| Operation::ResetTime { reply })
@@ -305,7 +305,7 @@ impl Handle {
 
     /// Proposes a single membership change. This replica must be the leader. Resolves to the new
     /// configuration's slot as soon as it is proposed. The change is complete when
-    /// [`Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].
+    /// [`crate::Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].
     ///
     /// This is a low-level step that does not check for stalled disks. You usually want
     /// [`Handle::change_member`] instead.
@@ -330,7 +330,8 @@ impl Handle {
     }
 
     /// Sets this replica's application tag, which the other replicas show in [`crate::PeerStatus`].
-    /// The tag is sent with the next row, and only the newest value is kept.
+    /// The tag is sent with the next row, and only the newest value is kept. Its two lowest bits
+    /// are dropped, because the replica uses them to report its health.
     #[doc(hidden)]
     pub fn set_app_tag(&self, app_tag: u32) {
         self.shared.app_tag.store(app_tag, Ordering::Relaxed);
@@ -400,19 +401,6 @@ impl Handle {
     #[must_use]
     pub fn command_bytes_max(&self) -> usize {
         self.shared.quota.command_bytes_max()
-    }
-
-    /// The replica's status, at most about 50 ms old.
-    #[must_use]
-    pub fn status(&self) -> Status {
-        self.shared.status.get()
-    }
-
-    /// The replica's metrics in the Prometheus text format, for your service's `/metrics` endpoint.
-    /// Use [`crate::status::metrics::Page`] to add your own.
-    #[must_use]
-    pub fn metrics(&self) -> String {
-        Page::new(&self.status()).into_text()
     }
 }
 

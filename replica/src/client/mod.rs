@@ -12,6 +12,8 @@ pub(crate) mod commands;
 pub(crate) mod completion;
 pub(crate) mod deadlines;
 pub(crate) mod handle;
+pub(crate) mod health;
+mod health_check;
 pub(crate) mod leadership;
 pub(crate) mod local_client;
 pub(crate) mod operations;

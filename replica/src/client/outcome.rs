@@ -102,17 +102,28 @@ pub enum Reason {
     /// This replica did not apply the requested slot before the request timed out.
     #[error("this replica has not applied slot {0} yet; retry, or try another replica")]
     NotApplied(Slot),
-    /// [`crate::Handle::safe_to_stop`] could not confirm that the other voters form a quorum.
+    /// [`crate::Handle::safe_to_stop`] could not confirm that the other voters can take over.
+    /// [`crate::Handle::health`] says why.
     #[error(
-        "stopping this replica would leave no quorum: {needed} other voters must be healthy and \
-         caught up, but only {healthy} could be confirmed. Start, repair or add voters first"
+        "stopping this replica would put the quorum at risk: {needed} other voters must be \
+         healthy, caught up and connected to each other, but only {healthy} could be confirmed. \
+         Start, repair or add voters first"
     )]
     QuorumAtRisk {
-        /// How many other voters persisted and applied a new write.
+        /// How many other voters are healthy, are connected to all others and have a new write.
         healthy: usize,
-        /// The size of a quorum.
+        /// The number of other voters, or the size of a quorum if that is larger.
         needed: usize,
     },
+    /// A problem of this replica fails a health check. The string is the problem's message.
+    #[error("{0}")]
+    Unhealthy(String),
+    /// A write could commit without being durable. See [`crate::Problem::DirectoryGone`].
+    #[error(
+        "this replica's log files were deleted and too few other replicas are healthy, so the \
+         write would not be durable. Do not restart any replica; run `quorate status`"
+    )]
+    NotDurable,
     /// Replicated time was not reset. Only the leader can do that, and only once it knows a
     /// majority's clocks.
     #[error(

@@ -4,6 +4,7 @@ use crate::client::absences::SharedAbsences;
 use crate::client::batches::{CallerBatch, SharedBatches};
 use crate::client::commands::Commands;
 use crate::client::completion::{Completer, Framing, Ticket};
+use crate::client::health::SharedHealth;
 use crate::client::operations::Operation;
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
@@ -17,6 +18,7 @@ use quorate_consensus::batch::{CommandLimit, GROUP_HEADER_BYTES, take_item};
 use quorate_consensus::{Ballot, Nanos, NodeId, RoleName, Slot};
 use quorate_transport::{BufferPool, Wake};
 use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::atomic::{
     AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering,
 };
@@ -499,6 +501,7 @@ pub(crate) struct Shared {
     pub(crate) retained_from: AtomicU64,
     pub(crate) notifications: broadcast::Sender<Notification>,
     pub(crate) status: SharedStatus,
+    pub(crate) health: SharedHealth,
     /// The start of the driver thread's monotonic clock, if there is such a thread.
     pub(crate) clock_start: OnceLock<Instant>,
     pub(crate) waker: Arc<dyn Wake>,
@@ -526,6 +529,7 @@ impl Shared {
         buffer_pool: Option<Arc<BufferPool>>,
         status: Status,
         application: Bytes,
+        directory: Option<PathBuf>,
         options: &NodeOptions,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -553,6 +557,7 @@ impl Shared {
             retained_from: AtomicU64::new(options.retain_log_from.map_or(u64::MAX, |it| it.0)),
             notifications: broadcast::Sender::new(NOTIFICATIONS_MAX),
             status: SharedStatus::new(status),
+            health: SharedHealth::new(directory),
             clock_start: OnceLock::new(),
             waker,
             buffer_pool,
@@ -643,8 +648,8 @@ impl Shared {
     pub(crate) fn on_stopped(&self) {
         let was_stopped = self.stopping.swap(true, Ordering::AcqRel);
         let problem = if was_stopped { Problem::Stopped } else { Problem::Panicked };
-        let before = self.status.get();
-        self.status.set(move || Status {
+        let (before, at) = self.status.get();
+        self.status.set(at, move || Status {
             role: RoleName::Follower,
             leader: None,
             votes: false,
@@ -659,6 +664,7 @@ impl Shared {
         self.on_stop.notify_waiters();
         self.on_applied.notify_waiters();
         self.reject_queued();
+        self.health.on_stopped();
     }
 
     /// Fails all queued requests after the replica's thread has exited.

@@ -17,10 +17,12 @@ use crate::node::requests::inbox::Inbox;
 use crate::node::requests::throttle::Throttle;
 use crate::node::retirement::Retirement;
 use crate::node::status::report::Metrics;
+use crate::node::status::vitals::APPLICATION_BITS;
 use crate::state::replicated_time::ReplicatedTime;
 use crate::status::Problem;
 use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
 use quorate_pmem_log::LogError;
+use std::sync::atomic::Ordering;
 
 /// The components that exist from startup, even before the replica has joined a cluster.
 pub(crate) struct Parts {
@@ -97,10 +99,13 @@ impl Running<'_> {
         self.core.on_log_failure();
     }
 
-    /// Tells the core whether the state machine is healthy enough for this replica to lead.
+    /// Tells the core whether the state machine is healthy enough for this replica to lead, and
+    /// which tag to send to the peers.
     pub(crate) fn report_application(&mut self) {
-        let Parts { application, env, divergence, log, .. } = self.parts;
+        let Parts { application, env, divergence, log, metrics, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
+        let app_tag = env.shared.app_tag.load(Ordering::Relaxed) & APPLICATION_BITS;
+        self.core.set_app_tag(app_tag | metrics.vitals.tag);
         self.report_first_round();
     }
 }

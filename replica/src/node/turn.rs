@@ -411,7 +411,10 @@ impl Parts {
         }
         let seen = self.observe(core);
         let before = self.monitor.availability();
-        if self.monitor.update(now, &seen) {
+        let wants_probe = self.env.shared.health.wants_probe.swap(false, Ordering::Relaxed)
+            && seen.has_cluster
+            && !seen.is_failed_or_removed;
+        if self.monitor.update(now, &seen) || wants_probe {
             self.clients.sessions.local.expect_answer(now);
         }
         let availability = self.monitor.availability();

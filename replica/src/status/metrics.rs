@@ -1,21 +1,33 @@
 //! A replica's metrics in the Prometheus text format.
 
 mod page;
+pub(crate) mod process;
+pub(crate) mod service;
 
 pub use page::{Kind, Page};
 
-use crate::status::{CheckpointStatus, PeerStatus, Status};
-use quorate_consensus::RoleName;
+use crate::status::verdict::judge;
+use crate::status::{Availability, CheckpointStatus, PeerStatus, Status, Verdict};
+use quorate_consensus::{RoleName, Slot};
 
 fn flag(is_set: bool) -> f64 {
     f64::from(u8::from(is_set))
 }
 
 impl Page {
-    /// Creates a page with the replica's metrics.
+    /// Creates a page with the metrics that a status alone can provide. [`crate::Handle::metrics`]
+    /// has more, and confirms the health metrics with a write.
     #[must_use]
     pub fn new(status: &Status) -> Self {
+        let is_serving = status.availability == Availability::Serving;
+        let verdict = judge(status, status.problem.as_slice(), Slot::ZERO, is_serving);
+        Self::with_verdict(status, &verdict)
+    }
+
+    pub(crate) fn with_verdict(status: &Status, verdict: &Verdict) -> Self {
         let mut page = Self::default();
+        service::verdict(&mut page, verdict);
+        service::topology(&mut page, status);
         page.replica(status);
         page.peers(&status.peers);
         page.replica_counters(status);

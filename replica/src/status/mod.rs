@@ -3,16 +3,20 @@
 pub(crate) mod distribution;
 pub mod metrics;
 pub(crate) mod stages;
+pub(crate) mod verdict;
 
 mod json;
 mod problem;
+mod report;
 
-pub use problem::Problem;
+pub use problem::{ApplicationProblem, Problem, Severity};
+pub use report::{ClientTraffic, Report, ServiceInfo};
+pub use verdict::{EVIDENCE_TIMEOUT, Verdict};
 
 use crate::status::distribution::{Distribution, Quantiles};
 use crate::status::stages::{Stage, StageLatency};
 use parking_lot::Mutex;
-use quorate_consensus::{Address, Ballot, Configuration, NodeId, RoleName, Slot, Versions};
+use quorate_consensus::{Address, Ballot, Configuration, Nanos, NodeId, RoleName, Slot, Versions};
 use quorate_pmem_log::{Durability, LogStatistics, StorageBackend};
 use quorate_transport::LinkStatus;
 use serde::{Deserialize, Serialize};
@@ -21,7 +25,7 @@ use std::sync::{Arc, LazyLock};
 
 /// A snapshot of a replica's status.
 ///
-/// `QUORATE STATUS` returns this as JSON. Replicas of different versions read each other's status,
+/// `quorate status` reads this as JSON, also from replicas of other versions,
 /// so any field that is added later needs `#[serde(default)]`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -112,8 +116,8 @@ pub struct Status {
     /// Whether writes are rejected here because the log failed or cannot grow.
     #[serde(default)]
     pub log_blocked: bool,
-    /// What is wrong, or `None` if the replica is healthy. In JSON, the message is under the key
-    /// `unhealthy_reason`.
+    /// The most urgent problem, or `None` if the replica is healthy. In JSON, the message and its
+    /// hint are under the key `unhealthy_reason`.
     #[serde(flatten, with = "problem::keys")]
     pub problem: Option<Problem>,
     /// The other replicas.
@@ -294,6 +298,20 @@ pub struct PeerStatus {
     pub votes: bool,
     /// Whether the peer's log failed.
     pub log_failed: bool,
+    /// Whether the peer votes, has a leader, and has no problem that is worse than a warning.
+    #[serde(default)]
+    pub healthy: bool,
+    /// Whether the peer is connected to every voter.
+    #[serde(default)]
+    pub fully_connected: bool,
+}
+
+impl PeerStatus {
+    /// Whether both channels to the peer are up, and it has reported over them.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.link.data_up && self.link.control_up && !self.outdated
+    }
 }
 
 /// Counters since the start of the replica's thread.
@@ -368,21 +386,21 @@ impl Histograms {
 /// replica's thread.
 type LazyStatus = LazyLock<Status, Box<dyn FnOnce() -> Status + Send>>;
 
-/// The newest status. The replica's thread updates it a few times per second.
+/// The newest status and its time. The replica's thread updates it a few times per second.
 #[derive(Debug)]
-pub(crate) struct SharedStatus(Mutex<Arc<LazyStatus>>);
+pub(crate) struct SharedStatus(Mutex<(Arc<LazyStatus>, Nanos)>);
 
 impl SharedStatus {
     pub(crate) fn new(status: Status) -> Self {
-        Self(Mutex::new(Arc::new(LazyLock::new(Box::new(|| status)))))
+        Self(Mutex::new((Arc::new(LazyLock::new(Box::new(|| status))), Nanos(0))))
     }
 
-    pub(crate) fn get(&self) -> Status {
-        let newest = Arc::clone(&self.0.lock());
-        Status::clone(&newest)
+    pub(crate) fn get(&self) -> (Status, Nanos) {
+        let (newest, at) = self.0.lock().clone();
+        (Status::clone(&newest), at)
     }
 
-    pub(crate) fn set(&self, complete: impl FnOnce() -> Status + Send + 'static) {
-        *self.0.lock() = Arc::new(LazyLock::new(Box::new(complete)));
+    pub(crate) fn set(&self, at: Nanos, complete: impl FnOnce() -> Status + Send + 'static) {
+        *self.0.lock() = (Arc::new(LazyLock::new(Box::new(complete))), at);
     }
 }

@@ -1,14 +1,21 @@
 //! The health problems that a replica can report. See [`Problem`].
 
+mod advice;
+mod severity;
+
+pub use severity::Severity;
+
 use crate::state::version::UnsupportedVersion;
 use quorate_consensus::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
 
-/// The most urgent problem that a replica has.
+/// Something that is wrong with a replica, or with the service that it is a part of.
 ///
 /// Match on the variant in code. The message is a single line for people that says what is wrong
-/// and how to fix it, and its wording may change. Messages describe the remedy in general terms, so
-/// that your application can append its own command for it.
+/// and how to fix it, and its wording may change. Messages describe the remedy in general terms, and
+/// [`Problem::hint`] names the command for it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
@@ -266,29 +273,133 @@ pub enum Problem {
     )]
     TransportFallback { peer: NodeId, configured: String, cause: String },
 
-    /// A problem that this version of the library does not define. It comes from a newer version,
-    /// or from an application that adds its own problems to the status.
+    #[error(
+        "the files in {directory} were removed or replaced while this replica was running, so its \
+         data would be lost on restart. Do not stop it yet. First recreate the directory if it is \
+         gone, and take a backup. Then replace the affected replicas one at a time, or restore \
+         the backup"
+    )]
+    DirectoryGone { directory: String },
+    #[error(
+        "replica {node} has not persisted or applied slot {slot} yet, so it is hung, slow or \
+         still catching up. Do not stop another replica until it has caught up"
+    )]
+    VoterBehind { node: NodeId, slot: Slot },
+    #[error(
+        "replica {from} has no connection to replica {node}: start replica {node} if it is down, \
+         otherwise check its `peer` address and the network. Do not stop another replica"
+    )]
+    VoterDisconnected { from: NodeId, node: NodeId },
+    #[error(
+        "replica {from} has no connection to replica {node}, although replica {witness} is \
+         connected to both. Check the firewalls and routes between those two, in both directions. \
+         Do not stop another replica"
+    )]
+    VoterUnreachable { from: NodeId, node: NodeId, witness: NodeId },
+    #[error(
+        "replica {node} is starting or has a problem, so it cannot take over. Do not stop another \
+         replica; its status page and `quorate status` show the details"
+    )]
+    VoterUnhealthy { node: NodeId },
+    #[error(
+        "replica {node} is not connected to all other voters, so they may be unable to elect a \
+         leader: check the network between them. Do not stop any replica until this is fixed"
+    )]
+    VoterCutOff { node: NodeId },
+    #[error(
+        "replica {one} is not connected to all other voters, and neither is replica {other}. Both \
+         are running, so check the firewalls and routes between them, in both directions. Do not \
+         stop any replica until this is fixed"
+    )]
+    VotersPartitioned { one: NodeId, other: NodeId },
+    #[error("this replica would fail to restart: {error}")]
+    RestartWouldFail { error: String },
+    #[error(
+        "a certificate in {key} {}: renew it, and the replica will load the new files \
+         automatically",
+        match *.seconds_left {
+            ..0 => "has expired, so new connections may fail".into(),
+            seconds @ ..7200 => format!("expires in {} min", seconds / 60),
+            seconds => format!("expires in {} h", seconds / 3600),
+        }
+    )]
+    CertificateExpires { key: String, seconds_left: i64 },
+    #[error(
+        "the TLS files are unusable, so do not restart this replica until you have fixed them: \
+         {error}"
+    )]
+    CertificateUnusable { error: String },
+    #[error(
+        "new connections to replica {peer} have been failing since the TLS files changed \
+         ({error}), so do not restart any replica. Check that replica.tls_ca on each side \
+         includes the other side's CA, and that each certificate is valid for its replica's peer \
+         address"
+    )]
+    PeerHandshakeFails { peer: NodeId, error: String },
+    #[error(
+        "new clients cannot connect: {failures} attempts have failed in {seconds} s, and none has \
+         succeeded. They mostly failed because {cause}"
+    )]
+    ClientsLockedOut { failures: u64, seconds: u64, cause: String, is_outage: bool },
+    #[error("this replica is rejecting new clients because {cause}")]
+    ClientsRejected { cause: String },
+    #[error(
+        "the recovery is not finished: the cluster has {voters} voter(s), and the configuration \
+         file also lists replica{} {}, which cannot vote yet",
+        if .missing.len() == 1 { "" } else { "s" },
+        .missing.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    RecoveryUnfinished { voters: usize, missing: Vec<NodeId> },
+
+    /// A problem that this version of the library does not define, from another replica's status.
     #[error("{text}")]
     Other { text: String },
+    /// One of the application's own problems: see [`Problem::application`].
+    #[error(transparent)]
+    #[serde(untagged)]
+    Application(#[from] ApplicationProblem),
+}
+
+/// A problem that only the application can see. In JSON, it looks like the library's problems.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[error("{message}")]
+#[non_exhaustive]
+pub struct ApplicationProblem {
+    /// A stable name for scripts, such as `queue_full`.
+    pub kind: String,
+    /// Which health checks it fails.
+    pub severity: Severity,
+    /// One line that says what is wrong and what to do. The status page shows it without a login.
+    pub message: String,
+    #[serde(flatten)]
+    details: BTreeMap<String, Value>,
+}
+
+impl ApplicationProblem {
+    /// Creates a problem without details.
+    pub fn new(kind: impl Into<String>, severity: Severity, message: impl Into<String>) -> Self {
+        Self { kind: kind.into(), severity, message: message.into(), details: BTreeMap::new() }
+    }
+
+    /// Adds a field to the JSON form, unless it has the name of one of this type's own fields. If
+    /// `node` or `peer` is a replica's ID, the health checks add that replica's address.
+    #[must_use]
+    pub fn with_detail(mut self, name: &str, value: impl Serialize) -> Self {
+        if !matches!(name, "kind" | "severity" | "message") {
+            self.details.insert(name.into(), serde_json::to_value(value).unwrap_or_default());
+        }
+        self
+    }
 }
 
 impl Problem {
-    /// Whether this is only a warning: the replica still serves clients and counts toward a
-    /// majority, even if another replica restarts.
-    #[must_use]
-    pub fn is_warning(&self) -> bool {
-        use Problem::*;
-        matches!(
-            self,
-            LogUnreadable { .. }
-                | ScrubFoundCorruption
-                | CheckpointFailed { .. }
-                | WritesSlowed { .. }
-                | LeasesSuspended
-                | ClockSkew { .. }
-                | TimeAhead { .. }
-                | TransportFallback { .. }
-        )
+    /// Creates a problem for [`crate::Handle::report_problems`]. See [`ApplicationProblem`].
+    pub fn application(
+        kind: impl Into<String>,
+        severity: Severity,
+        message: impl Into<String>,
+    ) -> Self {
+        ApplicationProblem::new(kind, severity, message).into()
     }
 }
 
@@ -307,7 +418,7 @@ fn no_contact(missing: &[NodeId]) -> String {
 /// Serializes a problem as two keys in the status JSON: `problem` for tools, and `unhealthy_reason`
 /// for people.
 pub(super) mod keys {
-    use super::Problem;
+    use super::{ApplicationProblem, Problem};
     use serde::de::IgnoredAny;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -326,6 +437,8 @@ pub(super) mod keys {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Kind {
+        /// This comes first, because an application may use the name of one of our kinds.
+        Application(ApplicationProblem),
         Known(Problem),
         Unknown(IgnoredAny),
     }
@@ -334,7 +447,7 @@ pub(super) mod keys {
         problem: &Option<Problem>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        let unhealthy_reason = problem.as_ref().map(ToString::to_string).unwrap_or_default();
+        let unhealthy_reason = problem.as_ref().map(Problem::with_hint).unwrap_or_default();
         Written { problem, unhealthy_reason }.serialize(to)
     }
 
@@ -343,6 +456,7 @@ pub(super) mod keys {
     ) -> Result<Option<Problem>, D::Error> {
         let Read { problem, unhealthy_reason: text } = Read::deserialize(from)?;
         Ok(match problem {
+            Some(Kind::Application(problem)) => Some(problem.into()),
             Some(Kind::Known(problem)) => Some(problem),
             _ if text.is_empty() => None,
             _ => Some(Problem::Other { text }),
@@ -365,5 +479,17 @@ mod tests {
 
         let newer = json!({ "problem": { "kind": "on_fire" }, "unhealthy_reason": "run" });
         assert_eq!(keys::deserialize(newer).unwrap(), Some(Problem::Other { text: "run".into() }));
+    }
+
+    #[test]
+    fn application_problem_survives_json() {
+        for kind in ["queue_full", "stopped"] {
+            let problem = ApplicationProblem::new(kind, Severity::Degraded, "add workers");
+            let problem = Some(problem.with_detail("jobs", 7).with_detail("kind", 1).into());
+            let written = keys::serialize(&problem, serde_json::value::Serializer).unwrap();
+            let expected = json!({ "kind": kind, "severity": "degraded", "message": "add workers", "jobs": 7 });
+            assert_eq!(written["problem"], expected);
+            assert_eq!(keys::deserialize(written).unwrap(), problem);
+        }
     }
 }

@@ -1,23 +1,19 @@
-//! Reads this process's memory usage, CPU time and open file count.
+//! Reads this process's memory usage and CPU time, for `INFO`.
 
 use procfs::ProcResult;
 use procfs::process::Process;
 
 /// The resources that this process uses.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ProcessUsage {
+pub(crate) struct ProcessUsage {
     /// CPU time spent in user mode.
-    pub user_seconds: f64,
+    pub(crate) user_seconds: f64,
     /// CPU time spent in the kernel.
-    pub system_seconds: f64,
+    pub(crate) system_seconds: f64,
     /// Resident memory.
-    pub resident_bytes: u64,
+    pub(crate) resident_bytes: u64,
     /// Highest value of `resident_bytes` so far.
-    pub peak_bytes: u64,
-    /// Open file descriptors.
-    pub open_files: usize,
-    /// When the process started, in seconds since the Unix epoch.
-    pub started_at_seconds: f64,
+    pub(crate) peak_bytes: u64,
 }
 
 impl ProcessUsage {
@@ -25,7 +21,7 @@ impl ProcessUsage {
     ///
     /// # Errors
     /// Fails if `/proc` is not available.
-    pub fn now() -> ProcResult<Self> {
+    pub(crate) fn now() -> ProcResult<Self> {
         let process = Process::myself()?;
         let stat = process.stat()?;
         let status = process.status()?;
@@ -36,8 +32,6 @@ impl ProcessUsage {
             system_seconds: seconds(stat.stime),
             resident_bytes: bytes(status.vmrss),
             peak_bytes: bytes(status.vmhwm),
-            open_files: process.fd_count()?,
-            started_at_seconds: procfs::boot_time_secs()? as f64 + seconds(stat.starttime),
         })
     }
 }
@@ -45,20 +39,10 @@ impl ProcessUsage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::fs::File;
-    use std::time::{SystemTime, UNIX_EPOCH};
 
     #[test]
     fn usage_is_that_of_this_process() {
-        let before = ProcessUsage::now().unwrap();
-        let files: Vec<_> = (0..50).map(|_| File::open("/dev/null").unwrap()).collect();
         let usage = ProcessUsage::now().unwrap();
-        // Other tests of this process open and close files too.
-        assert!(usage.open_files >= files.len(), "{before:?} {usage:?}");
         assert!((1 << 20..=usage.peak_bytes).contains(&usage.resident_bytes), "{usage:?}");
-
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
-        let age = now - usage.started_at_seconds;
-        assert!((-2.0..3600.0).contains(&age), "started {age} seconds ago");
     }
 }

@@ -6,10 +6,11 @@
 use crate::clients::Clients;
 use crate::commands::table;
 use crate::hard_limits::HardLimitErrors;
-use crate::lockout::{Culprit, Lockout, LockoutDetector};
 use crate::memory::{BufferScale, ClientMemory};
 use crate::slow_log::SlowLog;
 use quorate::sockets::PendingLogins;
+use quorate::sockets::{Culprit, LockoutDetector};
+use quorate::status::Problem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -86,8 +87,8 @@ impl Statistics {
         self.lockout.on_failure(cause, Culprit::Anyone, || self.served(), Instant::now());
     }
 
-    /// Returns the recent failures if new connections keep failing, and none succeeds.
-    pub fn lockout(&self) -> Option<Lockout> {
+    /// Returns a problem if new connections are rejected, or keep failing while none succeeds.
+    pub fn lockout(&self) -> Option<Problem> {
         self.lockout.check(|| self.served(), Instant::now())
     }
 

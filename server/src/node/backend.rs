@@ -2,14 +2,12 @@
 
 use crate::node::disk::{call_bytes_max, only_add_data};
 use crate::node::health::Health;
-use crate::node::verdict::Scope;
 use quorate::front_end::{Absences, Commands};
 use quorate::members::{INIT_GRACE, ReconfigurationError};
-use quorate::status::{Availability, RoleName, Status};
+use quorate::status::{Availability, Report, RoleName, Status};
 use quorate::{Bytes, Consistency, Failure, Handle, NodeId, Reason, Slot};
 use quorate_cli::admin::{ACTIVATION_TIMEOUT, CHANGE_TIME_MAX, code};
 use quorate_cli::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
-use quorate_cli::problem::ServerStatus;
 use quorate_resp::AdminError;
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
 use quorate_resp::{Backend, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology};
@@ -280,7 +278,7 @@ fn rejection(reason: Reason) -> SubmitError {
         TooLarge { length, limit } => SubmitError::TooLarge { bytes: length, limit },
 
         LogFull(_) | LogFailed | LogUnreadable(_) | StateMachineFailed | ReplayDiffers(_) | Diverged
-        | NotMember(_) | Retired | UnsupportedVersion(_) => {
+        | NotMember(_) | Retired | NotDurable | Unhealthy(_) | UnsupportedVersion(_) => {
             SubmitError::ReplicaFailed(reason.to_string())
         }
 
@@ -301,8 +299,8 @@ fn rejection(reason: Reason) -> SubmitError {
     }
 }
 
-fn json(status: &ServerStatus) -> String {
-    let json = status.to_json();
+fn json(report: &Report) -> String {
+    let json = serde_json::to_value(report);
     json.unwrap_or_else(|error| serde_json::json!({ "error": error.to_string() })).to_string()
 }
 
@@ -332,12 +330,6 @@ impl Backend for ReplicaBackend {
         self.check_leader()?;
         if !self.knows_settings() {
             Box::pin(self.catch_up()).await?;
-        }
-        if self.health.lacks_durable_majority.load(Ordering::Relaxed) {
-            let reason = "this replica's log files were deleted and too few other replicas are \
-                          healthy, so the write would not be durable. Do not restart any replica; \
-                          run `quorate status`";
-            return Err(SubmitError::ReplicaFailed(reason.into()));
         }
         if commands.len() > call_bytes_max(self.health.disk_limit.load(Ordering::Relaxed)) {
             return Err(SubmitError::DiskLow);
@@ -472,14 +464,13 @@ impl Backend for ReplicaBackend {
     }
 
     fn status_json(&self) -> String {
-        json(&self.health.status())
+        self.health.examine();
+        json(&self.handle.report())
     }
 
     async fn health_json(&self) -> String {
-        let verdict = self.health.check(Scope::Cluster).await;
-        let mut status = self.health.status();
-        status.verdict = Some(verdict);
-        json(&status)
+        self.health.examine();
+        json(&self.handle.health().await.unwrap_or_else(|_| self.handle.report()))
     }
 
     async fn change_members(&self, what: &str) -> Result<u64, AdminError> {

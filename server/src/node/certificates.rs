@@ -9,10 +9,9 @@
 //! too.
 
 use parking_lot::Mutex;
-use quorate::status::Status;
+use quorate::status::{Problem, Status};
 use quorate::{Handle, NodeId};
 use quorate_cli::config::MemberConfig;
-use quorate_cli::problem::ServerProblem;
 use quorate_resp::tls::{Certificates, Port};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,19 +34,19 @@ pub struct CertificateHealth {
 }
 
 impl CertificateHealth {
-    pub(super) fn problems(&self) -> Vec<ServerProblem> {
+    pub(super) fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for certificates in &self.ports {
             let (key, validity) = certificates.first_to_expire();
             if validity.ends_soon() {
                 let seconds_left = validity.seconds_left();
-                problems.push(ServerProblem::CertificateExpires { key, seconds_left });
+                problems.push(Problem::CertificateExpires { key, seconds_left });
             }
             let error = certificates.file_error();
-            problems.extend(error.map(|error| ServerProblem::CertificateUnusable { error }));
+            problems.extend(error.map(|error| Problem::CertificateUnusable { error }));
         }
         if let Some((peer, error)) = self.rejections.lock().first_key_value() {
-            problems.push(ServerProblem::PeerHandshakeFails { peer: *peer, error: error.clone() });
+            problems.push(Problem::PeerHandshakeFails { peer: *peer, error: error.clone() });
         }
         problems
     }

@@ -6,14 +6,12 @@ mod certificates;
 mod disk;
 mod drift;
 pub mod health;
-pub mod http;
-pub mod metrics;
-pub mod page;
+mod metrics;
+mod problem;
 #[cfg(feature = "rdma")]
 mod rdma_clients;
 pub mod serve;
 mod users;
-pub mod verdict;
 
 use anyhow::anyhow;
 use std::io;

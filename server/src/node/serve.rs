@@ -4,8 +4,7 @@ use crate::node::backend::ReplicaBackend;
 use crate::node::certificates::CertificateHealth;
 use crate::node::drift::Drift;
 use crate::node::health::{Checked, Health};
-use crate::node::metrics::Monitored;
-use crate::node::{http, listen_error};
+use crate::node::listen_error;
 use anyhow::{Context, Result, anyhow, bail};
 use quorate::sockets::{self, Listener};
 use quorate::{BytesMut, NodeId, Replica, Secret, random};
@@ -214,10 +213,6 @@ async fn start(
     let address = config.client.listen.as_ref().unwrap_or(&own.client);
     let listener = Listener::open(address, sockets::Port::Clients)
         .map_err(|error| listen_error("clients", address, client_setting(config), &error))?;
-    let started = http::Started::default();
-    if let Some(address) = &config.metrics.listen {
-        tokio::spawn(http::serve(http::listen(address)?, Arc::clone(&started)));
-    }
 
     let machine = KvMachine::new(Limits::default());
     #[cfg(feature = "scripts")]
@@ -245,11 +240,6 @@ async fn start(
     tokio::spawn(checked.certificates.clone().test_reloads(handle.clone(), config.members.clone()));
     let health = Health::new(handle.clone(), keyspace, checked);
     tokio::spawn(watch_credentials(config.clone(), secret, Arc::clone(&health)));
-    started.get_or_init(|| Monitored {
-        health: Arc::clone(&health),
-        statistics: Arc::clone(statistics),
-        directory: config.replica.directory.clone(),
-    });
     let status = handle.status();
     tracing::info!(
         node = config.replica.node,
@@ -353,6 +343,9 @@ fn start_replica(
         .options(config.node_options());
     if let Some(event_loop) = event_loop {
         builder = builder.front_end(event_loop.front_end());
+    }
+    if let Some(address) = &config.metrics.listen {
+        builder = builder.monitoring(address);
     }
     if let Some(secret) = secret {
         builder = builder.secret(secret);

@@ -6,8 +6,7 @@
 //! users themselves are never sent, and a file that is half copied is never loaded.
 
 use super::backend::ReplicaBackend;
-use super::health::{FLAGS, Health};
-use super::verdict::connected_peer;
+use super::health::Health;
 use quorate::NodeId;
 use quorate::status::Status;
 use quorate_resp::commands::exists;
@@ -15,6 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+/// The bits of the tag that the replica keeps for itself.
+const FLAGS: u32 = 3;
 /// The bit of the digest that is inverted while a revocation is pending.
 const REVOKING: u32 = FLAGS + 1;
 /// The bit that is inverted while `ACL LOAD` waits. Only this mark makes a peer load a file that
@@ -61,7 +62,7 @@ impl Health {
         let mut peers = status.peers.iter().filter(|it| leader == status.node || leader == it.node);
         let digest = self.checked.users.digest();
         // A tag of 0 means that the peer has not sent a digest yet.
-        let differs = |tag| tag & !FLAGS != 0 && !has_digest(tag, digest);
+        let differs = |tag| tag != 0 && !has_digest(tag, digest);
         Some(peers.find(|peer| !peer.outdated && differs(peer.app_tag))?.node)
     }
 }
@@ -137,12 +138,13 @@ impl ReplicaBackend {
     /// Publishes this replica's digest, and returns the members that don't have the same users. One
     /// that is unreachable counts, because it may have clients, or restart with its old file.
     fn unconfirmed_members(&self) -> Vec<NodeId> {
-        let (status, _) = self.health.examine();
+        let status = self.health.examine();
         let users = &self.health.checked.users;
         let digest = users.digest();
         let mut members = self.other_members(&status);
         members.retain(|node| {
-            connected_peer(&status, *node).is_none_or(|peer| !has_digest(peer.app_tag, digest))
+            let peer = status.peers.iter().find(|peer| peer.node == *node && peer.is_connected());
+            peer.is_none_or(|peer| !has_digest(peer.app_tag, digest))
         });
         users.confirm_revocation(|current| current == digest && members.is_empty());
         members

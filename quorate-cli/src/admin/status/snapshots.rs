@@ -35,7 +35,6 @@ pub(super) fn describe(polls: &[Poll]) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::admin::top::view::tests::status;
-    use crate::problem::ServerStatus;
     use serde_json::json;
 
     #[test]
@@ -43,9 +42,9 @@ mod tests {
         let transfer = |peer: u16, bytes: u64, total_bytes: Option<u64>| json!({"peer": peer, "bytes": bytes, "total_bytes": total_bytes, "elapsed_ms": 9_500});
         let poll = |node, checkpoints| {
             let poll = status(node, 10);
-            let mut fields = poll.status.as_ref().unwrap().to_json().unwrap();
+            let mut fields = serde_json::to_value(poll.status.as_ref().unwrap()).unwrap();
             fields["checkpoints"] = checkpoints;
-            Poll { status: Ok(ServerStatus::from_json(&fields).unwrap()), ..poll }
+            Poll { status: Ok(serde_json::from_value(fields).unwrap()), ..poll }
         };
         let sending = [transfer(3, 2 << 20, Some(4 << 20)), transfer(4, 0, None)];
         let polls = [

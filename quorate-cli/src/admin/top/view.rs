@@ -2,7 +2,7 @@
 
 use super::Sample;
 use crate::admin::{self, Poll, status};
-use crate::problem::ServerStatus;
+use crate::output::or_dash;
 use bytesize::ByteSize;
 use quorate::status::{Latencies, Quantiles, Status};
 
@@ -144,20 +144,16 @@ impl View {
     }
 }
 
-fn usage(status: &ServerStatus) -> String {
+fn usage(status: &quorate::status::Report) -> String {
     let server = &status.server;
     format!(
         "{:>4} {:>11} {:>11} {:>11} {:>8}",
         status.node.0,
-        server.keys,
-        ByteSize(server.data_bytes).to_string(),
-        or_dash((server.data_bytes_max > 0).then_some(ByteSize(server.data_bytes_max))),
+        or_dash(server.keys),
+        or_dash(server.data_bytes.map(ByteSize)),
+        or_dash(server.data_bytes_max.filter(|max| *max > 0).map(ByteSize)),
         server.clients,
     )
-}
-
-fn or_dash(value: Option<impl ToString>) -> String {
-    value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
 #[cfg(test)]
@@ -208,7 +204,7 @@ pub(crate) mod tests {
                 "sum": 0, "counts": (0..20).map(|at| slot * u64::from(at == 6)).collect::<Vec<_>>(),
             } } },
         });
-        Poll { address: address(node), status: Ok(ServerStatus::from_json(&status).unwrap()) }
+        Poll { address: address(node), status: Ok(serde_json::from_value(status).unwrap()) }
     }
 
     fn address(node: u16) -> String {

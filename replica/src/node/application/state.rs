@@ -21,7 +21,6 @@ use quorate_consensus::{Entry, Nanos, Paxos, PersistNumber, Slot, Value, Version
 use quorate_pmem_log::LogError;
 use std::collections::VecDeque;
 use std::mem;
-use std::sync::atomic::Ordering;
 
 /// How long a task may run before the status reports it.
 const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
@@ -313,7 +312,7 @@ impl Application {
         }
     }
 
-    /// Passes the application's tag and its decision about leadership to the core.
+    /// Passes the application's decision about leadership to the core.
     pub(crate) fn report_to(
         &mut self,
         core: &mut Paxos,
@@ -333,7 +332,6 @@ impl Application {
         {
             at_least.get_or_insert(core.commit_slot());
         }
-        core.set_app_tag(env.shared.app_tag.load(Ordering::Relaxed));
         // A full log has its own reason to give up the leadership.
         if !log.is_full() {
             core.set_leader_eligible(self.leader_eligible);

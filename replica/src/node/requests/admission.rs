@@ -45,11 +45,12 @@ impl Running<'_> {
     pub(crate) fn admit_requests(&mut self) {
         loop {
             let failure = self.parts.failure();
-            let Parts { inbox, clients, env, log, monitor, .. } = self.parts;
+            let Parts { inbox, clients, env, log, monitor, metrics, .. } = self.parts;
             let conditions = Conditions {
                 failure,
                 is_outage: monitor.availability() == Availability::Unavailable,
                 log_shortage: log.shortage(),
+                lacks_durable_majority: metrics.vitals.lacks_durable_majority,
                 leads: self.core.own_ballot(),
                 privileged: env.options.internal.privileged,
                 is_unversioned: self.core.configurations().latest().is_unversioned,

@@ -40,6 +40,8 @@ pub(crate) struct Conditions<'a> {
     pub(crate) is_outage: bool,
     /// Why its log cannot grow.
     pub(crate) log_shortage: Option<&'a str>,
+    /// Whether a write could commit without being durable.
+    pub(crate) lacks_durable_majority: bool,
     /// Its ballot, if it is the leader.
     pub(crate) leads: Option<Ballot>,
     /// Recognizes commands that remote clients may not send.
@@ -84,6 +86,9 @@ impl Conditions<'_> {
         }
         if self.failure.is_some() {
             return self.failure.clone();
+        }
+        if self.lacks_durable_majority {
+            return Some(Reason::NotDurable);
         }
         self.log_shortage.map(|cause| Reason::LogFull(cause.to_owned()))
     }
@@ -351,6 +356,7 @@ mod tests {
         failure: None,
         is_outage: false,
         log_shortage: None,
+        lacks_durable_majority: false,
         leads: None,
         privileged: None,
         is_unversioned: false,

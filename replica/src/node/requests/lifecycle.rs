@@ -10,9 +10,10 @@ use crate::client::request::Terms;
 use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::Running;
 use crate::node::requests::members::{Barrier, REPEAT_INTERVAL};
-use crate::status::{Availability, Problem};
+use crate::status::verdict::available_voters;
+use crate::status::{Availability, Problem, Severity};
 use quorate_consensus::batch::CommandLimit;
-use quorate_consensus::{Address, Configuration, Member, MemberChange, Nanos, RowFlags, Slot};
+use quorate_consensus::{Address, Configuration, MemberChange, Nanos, Slot};
 use quorate_pmem_log::Durability;
 use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 
@@ -45,7 +46,7 @@ struct Waiter {
 enum Condition {
     /// The read barrier is `None` once it has passed.
     Ready(Option<Barrier>),
-    /// A quorum of other voters must have this slot, which was unused when the caller asked.
+    /// The other voters must have this slot, which was unused when the caller asked.
     SafeToStop(Slot),
     /// Never completes. It serves as a timer for a caller that is waiting for something else.
     Never,
@@ -92,6 +93,7 @@ impl Running<'_> {
     }
 
     pub(super) fn await_safe_to_stop(&mut self, reply: ReplySender<()>, terms: Terms) {
+        self.parts.metrics.vitals.recheck_directory();
         let rows = self.core.peer_nodes().filter_map(|peer| self.core.peer_row(peer));
         let newest = rows.map(|(row, _)| row.commit_slot).fold(self.core.last_slot(), Slot::max);
         self.parts.clients.lifecycle.wait(Condition::SafeToStop(newest.next()), reply, terms);
@@ -151,6 +153,9 @@ impl Running<'_> {
                 Some(Reason::StateMachineFailed)
             }
             None if self.parts.is_removed(self.core) => Some(Reason::NotMember(self.core.node())),
+            None if self.parts.metrics.vitals.is_directory_gone => {
+                self.check_reported(Severity::NotReady).err()
+            }
             failure => failure,
         }
     }
@@ -170,7 +175,7 @@ impl Running<'_> {
         } else if barrier.is_some() || awaits_vote || is_out {
             Err(self.parts.monitor.reason())
         } else {
-            Ok(())
+            self.check_reported(Severity::NotReady)
         }
     }
 
@@ -185,6 +190,7 @@ impl Running<'_> {
         if has_no_vote || self.parts.is_removed(self.core) || self.parts.log.has_failed() {
             return Ok(());
         }
+        self.check_reported(Severity::UnsafeToRestart)?;
         let now = self.parts.env.now();
         if self.core.last_slot() < slot && now >= self.parts.clients.lifecycle.probe_at {
             self.parts.clients.lifecycle.probe_at = now + REPEAT_INTERVAL;
@@ -195,26 +201,20 @@ impl Running<'_> {
         }
 
         // Until the slot is committed here, this replica may not know the current members.
-        let knows_members = self.core.commit_slot() >= slot && self.is_final();
+        let (status, _) = self.parts.env.shared.status.get();
         let latest = self.core.configurations().latest();
-        let is_healthy = |voter: &&Member| knows_members && self.is_healthy_peer(**voter, slot);
-        let (healthy, needed) = (latest.voters.iter().filter(is_healthy).count(), latest.quorum());
+        let knows_members = status.commit_slot >= slot
+            && self.is_final()
+            && status.configuration.as_ref() == Some(latest);
+        let healthy = if knows_members { available_voters(&status, slot) } else { 0 };
+        let needed = latest.quorum().max(latest.voters.len() - 1);
         if healthy >= needed { Ok(()) } else { Err(Reason::QuorumAtRisk { healthy, needed }) }
     }
 
-    /// Whether `voter` is another replica that can vote, and has persisted and applied `slot`.
-    fn is_healthy_peer(&self, voter: Member, slot: Slot) -> bool {
-        let faults = [
-            RowFlags::STATE_LOST,
-            RowFlags::LOG_FAILED,
-            RowFlags::FULL,
-            RowFlags::STATE_MACHINE_FAILED,
-        ];
-        self.core.peer_row(voter.node).is_some_and(|(row, _)| {
-            self.is_connected(voter)
-                && row.accepted_slot.min(row.applied_slot) >= slot
-                && !faults.into_iter().any(|fault| row.flags.has(fault))
-        })
+    /// Fails if a problem with at least this severity was reported.
+    fn check_reported(&self, least: Severity) -> Result<(), Reason> {
+        let problem = self.parts.env.shared.health.find(least);
+        problem.map_or(Ok(()), |problem| Err(Reason::Unhealthy(problem.to_string())))
     }
 
     fn readmits(&self) -> bool {

@@ -85,7 +85,7 @@ impl Parts {
         let metrics = Metrics::new();
         let status = report::initial_status(&options, capabilities.versions, &log, &metrics);
         let (pool, application) = (links.transport.buffer_pool(), ownership.for_handshakes());
-        let shared = Shared::new(waker, pool, status, application, &options);
+        let shared = Shared::new(waker, pool, status, application, log.directory(), &options);
 
         let session = options.internal.seed | 1;
         let request_timeout = shared.request_timeout;

@@ -3,3 +3,4 @@
 mod apply_wait;
 pub(super) mod health;
 pub(super) mod report;
+pub(super) mod vitals;

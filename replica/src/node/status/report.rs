@@ -6,6 +6,7 @@ use crate::node::environment::Environment;
 use crate::node::requests::members::completed;
 use crate::node::status::apply_wait::ApplyWait;
 use crate::node::status::health::{log_change, transport_problem};
+use crate::node::status::vitals::{self, APPLICATION_BITS, Vitals};
 use crate::node::{Node, Phase};
 use crate::options::NodeOptions;
 use crate::status::distribution::{Distribution, Quantiles};
@@ -19,6 +20,7 @@ use quorate_consensus::{
 };
 use quorate_pmem_log::Log;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::Ordering;
 
 /// Interval at which the status is published.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(50);
@@ -36,6 +38,7 @@ pub(crate) struct Metrics {
     pub(crate) stages: Stages,
     pub(crate) commits: Commits,
     pub(crate) apply_wait: ApplyWait,
+    pub(crate) vitals: Vitals,
     pub(crate) log_limits: RateLimits,
     /// This replica's proposals that are not applied yet, with the times needed to measure commit
     /// latency.
@@ -88,6 +91,7 @@ impl Metrics {
             stages: Stages::default(),
             commits: Commits::default(),
             apply_wait: ApplyWait::default(),
+            vitals: Vitals::default(),
             log_limits: RateLimits::default(),
             proposed: VecDeque::new(),
             problem: None,
@@ -210,6 +214,12 @@ impl Node {
             }
         }
         let status = self.status();
+        let health = &self.parts.env.shared.health;
+        let checks_begun = health.checks_begun.load(Ordering::Acquire);
+        if checks_begun > health.checks_seen.load(Ordering::Relaxed) {
+            self.parts.metrics.vitals.recheck_directory();
+        }
+        self.parts.check_vitals(&status);
         if self.parts.metrics.problem != status.problem {
             log_change(self.parts.metrics.problem.as_ref(), status.problem.as_ref());
             self.parts.metrics.problem.clone_from(&status.problem);
@@ -221,11 +231,12 @@ impl Node {
         let Histograms { request, commit, log_fsync, batch } = &mut self.parts.metrics.histograms;
         let totals = [request, commit, log_fsync, batch].map(Distribution::publish);
         let samples = self.parts.metrics.stages.completed.clone();
-        self.parts.env.shared.status.set(move || {
+        self.parts.env.shared.status.set(now, move || {
             let [request, commit, log_fsync, batch_commands] = totals.map(|it| it.quantiles());
             let latencies = Latencies { request, commit, log_fsync };
             Status { latencies, stages: samples.latencies(), batch_commands, ..status }
         });
+        self.parts.env.shared.health.checks_seen.store(checks_begun, Ordering::Release);
         self.parts.clients.lifecycle.on_status_published();
         if self.parts.links.take_client_address_change() {
             self.parts.env.shared.notify(Notification::ClientAddresses);
@@ -273,7 +284,7 @@ impl Node {
             status.durable_slot = core.durable_slot();
             status.last_commit_ms = self.parts.metrics.commits.advanced_at.map(age_ms);
             status.app_tag =
-                self.parts.env.shared.app_tag.load(std::sync::atomic::Ordering::Relaxed);
+                self.parts.env.shared.app_tag.load(Ordering::Relaxed) & APPLICATION_BITS;
             status.protocol = core.protocol();
             status.application_version = core.application_version();
             status.votes = core.votes();
@@ -332,6 +343,8 @@ impl Node {
         let is_voter =
             core.is_some_and(|core| core.configurations().latest().votes(peer, row.incarnation));
         let votes = contact.is_some() && !row.flags.has(RowFlags::STATE_LOST) && is_voter;
+        let log_failed = row.flags.has(RowFlags::LOG_FAILED);
+        let (is_healthy, fully_connected) = vitals::of_peer(row.flags);
         PeerStatus {
             node: peer,
             link: self.parts.links.transport.status(peer),
@@ -346,9 +359,11 @@ impl Node {
             priority: row.flags.priority(),
             supported_protocol: row.flags.protocol(),
             supported_versions: contact.map(|(row, _)| row.versions),
-            app_tag: row.flags.app_tag(),
+            app_tag: row.flags.app_tag() & APPLICATION_BITS,
             votes,
-            log_failed: row.flags.has(RowFlags::LOG_FAILED),
+            log_failed,
+            healthy: is_healthy && votes && !log_failed,
+            fully_connected: fully_connected && contact.is_some(),
         }
     }
 }

@@ -20,16 +20,22 @@ pub enum Kind {
 
 /// A page of metrics in the Prometheus text format.
 #[derive(Clone, Debug, Default)]
-pub struct Page(String);
+pub struct Page {
+    /// The name and the text of each metric. The format requires its samples to be together.
+    families: Vec<(String, String)>,
+    /// The index of the metric that is being written.
+    current: usize,
+}
 
 impl Page {
     /// Returns the text. Serve it with the content type `text/plain; version=0.0.4`.
     #[must_use]
     pub fn into_text(self) -> String {
-        self.0
+        self.families.into_iter().map(|(_, text)| text).collect()
     }
 
-    /// Writes all samples of one metric, each with its labels, for example `peer="2"`.
+    /// Writes samples of one metric, each with its labels, for example `peer="2"`. If the page
+    /// already has the metric, they are added to it.
     pub fn family(
         &mut self,
         kind: Kind,
@@ -82,21 +88,26 @@ impl Page {
         self.sample(&format!("{name}_count"), labels, total as f64);
     }
 
-    // Writing to a string cannot fail.
-
     pub(super) fn head(&mut self, kind: Kind, name: &str, help: &str) {
         let kind = match kind {
             Kind::Gauge => "gauge",
             Kind::Counter => "counter",
             Kind::Histogram => "histogram",
         };
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        let known = self.families.iter().position(|(known, _)| known == name);
+        self.current = known.unwrap_or(self.families.len());
+        if known.is_none() {
+            let head = format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+            self.families.push((name.into(), head));
+        }
     }
 
     fn sample(&mut self, name: &str, labels: &str, value: f64) {
+        let (_, text) = &mut self.families[self.current];
+        // Writing to a string cannot fail.
         let _ = match labels {
-            "" => writeln!(self.0, "{name} {value}"),
-            labels => writeln!(self.0, "{name}{{{labels}}} {value}"),
+            "" => writeln!(text, "{name} {value}"),
+            labels => writeln!(text, "{name}{{{labels}}} {value}"),
         };
     }
 }

@@ -116,7 +116,7 @@ fn commands(statistics: &Statistics) -> String {
 /// This process's memory usage and CPU time. The values are zero if `/proc` is not available.
 fn process(memory: Memory) -> String {
     let usage = ProcessUsage::now().unwrap_or_default();
-    let ProcessUsage { user_seconds, system_seconds, resident_bytes, peak_bytes, .. } = usage;
+    let ProcessUsage { user_seconds, system_seconds, resident_bytes, peak_bytes } = usage;
     format!(
         "# Memory\r\nused_memory:{}\r\nused_memory_human:{:.2}M\r\n\
          used_memory_rss:{resident_bytes}\r\nused_memory_peak:{peak_bytes}\r\n\

@@ -2,9 +2,10 @@
 //!
 //! We can't list everything that a client might object to, such as a missing intermediate
 //! certificate. So we only ask whether connections keep failing while none succeeds. A connection
-//! that doesn't speak TLS or RESP, like a port scan or an HTTP health check, counts as neither a
-//! failure nor a success.
+//! that doesn't speak TLS or the port's protocol, like a port scan or an HTTP health check, counts
+//! as neither a failure nor a success.
 
+use crate::status::Problem;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
@@ -13,26 +14,15 @@ const FAILURES_MIN: u64 = 3;
 const DURATION_MIN: Duration = Duration::from_secs(5);
 /// Failures are forgotten after this time, which is above the longest backoff of common clients.
 const MEMORY: Duration = Duration::from_secs(60);
+/// A rejection at a limit is reported for this long, unless a later connection succeeds.
+const REJECTION_MEMORY: Duration = Duration::from_secs(10);
 /// How many different causes we count in one run of failures.
 const CAUSES_MAX: usize = 16;
 
-/// A run of failed connections without a successful one.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Lockout {
-    /// How many connections have failed.
-    pub failures: u64,
-    /// The time from the first failure to the last.
-    pub duration: Duration,
-    /// The most frequent cause, and what to do. The last one might only describe a scanner.
-    pub cause: String,
-    /// Whether the application is probably affected. If older connections are still in use, the
-    /// failures may all come from a scanner, while the application has no need to reconnect.
-    pub is_outage: bool,
-}
-
 /// Who can make a connection fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Culprit {
+pub enum Culprit {
+    /// For example, a scanner that fails its handshake.
     Anyone,
     /// Only the clients that are logged in can use up the connections.
     Application,
@@ -47,6 +37,8 @@ struct Run {
     causes: Vec<(String, u64)>,
     /// How many of the failures only the application can have caused.
     own_failures: u64,
+    /// The cause and the time of the last of those.
+    last_own: Option<(String, Instant)>,
     /// The number of commands served at the last look, and when it last grew during this run.
     served: u64,
     served_at: Option<Instant>,
@@ -54,10 +46,11 @@ struct Run {
 
 /// Follows the outcomes of new connections. `served` is a count of the clients' commands.
 #[derive(Debug, Default)]
-pub(crate) struct LockoutDetector(Mutex<Option<Run>>);
+pub struct LockoutDetector(Mutex<Option<Run>>);
 
 impl LockoutDetector {
-    pub(crate) fn on_failure(
+    /// Records a failed connection. `cause` completes "it failed because", and says what to do.
+    pub fn on_failure(
         &self,
         cause: &str,
         culprit: Culprit,
@@ -72,11 +65,15 @@ impl LockoutDetector {
             failed_at: now,
             causes: Vec::new(),
             own_failures: 0,
+            last_own: None,
             served: served(),
             served_at: None,
         });
         run.failures += 1;
-        run.own_failures += u64::from(culprit == Culprit::Application);
+        if culprit == Culprit::Application {
+            run.own_failures += 1;
+            run.last_own = Some((cause.to_owned(), now));
+        }
         run.failed_at = now;
         if let Some((_, count)) = run.causes.iter_mut().find(|(known, _)| known == cause) {
             *count += 1;
@@ -85,12 +82,13 @@ impl LockoutDetector {
         }
     }
 
-    pub(crate) fn on_success(&self) {
+    /// Records that a new client was served.
+    pub fn on_success(&self) {
         *self.0.lock() = None;
     }
 
-    /// Returns the failures if clients are locked out at `now`. Call this every few seconds.
-    pub(crate) fn check(&self, served: impl FnOnce() -> u64, now: Instant) -> Option<Lockout> {
+    /// Returns a problem if clients are locked out or rejected at `now`. Call this every few seconds.
+    pub fn check(&self, served: impl FnOnce() -> u64, now: Instant) -> Option<Problem> {
         let mut current = self.0.lock();
         let run = current.as_mut()?;
         let served = served();
@@ -105,11 +103,18 @@ impl LockoutDetector {
         let is_recent = now - run.failed_at < duration.min(MEMORY);
         let is_persistent = run.failures >= FAILURES_MIN && duration >= DURATION_MIN;
         let is_in_use = run.served_at.is_some_and(|at| now - at < MEMORY);
+        if !(is_recent && is_persistent) {
+            let (cause, at) = run.last_own.clone()?;
+            return (now - at < REJECTION_MEMORY).then_some(Problem::ClientsRejected { cause });
+        }
+        // The last cause might only describe a scanner.
         let (cause, _) = run.causes.iter().max_by_key(|(_, count)| *count)?;
-        (is_recent && is_persistent).then(|| Lockout {
+        Some(Problem::ClientsLockedOut {
             failures: run.failures,
-            duration,
+            seconds: duration.as_secs(),
             cause: cause.clone(),
+            // If older connections are still in use, the failures may all come from a scanner,
+            // while the application has no need to reconnect.
             is_outage: run.own_failures >= FAILURES_MIN || !is_in_use,
         })
     }
@@ -166,7 +171,10 @@ mod tests {
     fn scanner_causes_no_outage() {
         let is_outage = |culprit, served| {
             let (detector, start) = after(0..=5, culprit);
-            detector.check(|| served, start + DURATION_MIN).map(|lockout| lockout.is_outage)
+            match detector.check(|| served, start + DURATION_MIN)? {
+                Problem::ClientsLockedOut { is_outage, .. } => Some(is_outage),
+                _ => None,
+            }
         };
         assert_eq!(is_outage(Culprit::Anyone, 1), Some(false));
         assert_eq!(is_outage(Culprit::Anyone, 0), Some(true));
@@ -178,8 +186,17 @@ mod tests {
         let (detector, start) = after(0..=5, Culprit::Application);
         let now = start + DURATION_MIN;
         detector.on_failure("a scan", Culprit::Anyone, || 1, now);
-        let lockout = detector.check(|| 1, now).unwrap();
-        assert!(lockout.is_outage);
-        assert_eq!(lockout.cause, "a cause");
+        let cause = "a cause".into();
+        let expected =
+            Problem::ClientsLockedOut { failures: 7, seconds: 5, cause, is_outage: true };
+        assert_eq!(detector.check(|| 1, now), Some(expected));
+    }
+
+    #[test]
+    fn one_rejection_is_a_brief_warning() {
+        let (detector, start) = after([0], Culprit::Application);
+        let cause = "a cause".into();
+        assert_eq!(detector.check(|| 0, start), Some(Problem::ClientsRejected { cause }));
+        assert_eq!(detector.check(|| 0, start + REJECTION_MEMORY), None);
     }
 }

@@ -8,17 +8,17 @@
 //! | `/ready` | 200 if this replica serves, votes and is up to date, otherwise 503 and the reason |
 //! | `/ready/cluster` | like `/ready`, but it must also be safe to stop one replica |
 
-use crate::node::metrics::{self, Monitored};
-use crate::node::verdict::Scope;
-use crate::node::{listen_error, page};
-use anyhow::Result;
-use quorate::sockets::{Connection, Listener, MONITORING_CONNECTIONS_MAX, PendingLogins, Port};
+use super::page;
+use crate::sockets::{Connection, Listener, MONITORING_CONNECTIONS_MAX, PendingLogins};
+use crate::status::Verdict;
+use crate::{Failure, Handle};
+use parking_lot::Mutex;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Maximum number of connections that we are not answering yet. A new connection evicts the oldest.
 const SILENT_MAX: usize = MONITORING_CONNECTIONS_MAX - ANSWERS_MAX;
@@ -33,36 +33,41 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The version refers to the Prometheus text format.
 const PLAIN_TEXT: &str = "text/plain; version=0.0.4";
+/// After this long without a scrape, the next one waits for a new health check. Frequent scrapes
+/// keep the checks running by themselves.
+const SCRAPE_GAP_MAX: Duration = Duration::from_secs(7);
 
-/// The server, once it has started.
-pub type Started = Arc<OnceLock<Monitored>>;
+const OK: &str = "200 OK";
+const UNAVAILABLE: &str = "503 Service Unavailable";
 
-/// Limits how many requests are answered at a time.
-struct Limits {
+/// State that all requests share.
+#[derive(Debug)]
+pub(super) struct Site {
+    /// The replica, once it has started.
+    pub(super) replica: OnceLock<Handle>,
     answers: Arc<Semaphore>,
     page_checks: Arc<Semaphore>,
+    scraped_at: Mutex<Option<Instant>>,
 }
 
-/// Starts to listen on `address`.
-///
-/// # Errors
-/// When the address is invalid or in use.
-pub fn listen(address: &str) -> Result<Listener> {
-    Listener::open(address, Port::Monitoring)
-        .map_err(|error| listen_error("metrics", address, "metrics.listen", &error))
+impl Site {
+    pub(super) fn new() -> Self {
+        Self {
+            replica: OnceLock::new(),
+            answers: Arc::new(Semaphore::new(ANSWERS_MAX)),
+            page_checks: Arc::new(Semaphore::new(PAGE_CHECKS_MAX)),
+            scraped_at: Mutex::default(),
+        }
+    }
 }
 
 /// Answers requests until the runtime shuts down.
-pub async fn serve(listener: Listener, server: Started) {
-    let limits = Arc::new(Limits {
-        answers: Arc::new(Semaphore::new(ANSWERS_MAX)),
-        page_checks: Arc::new(Semaphore::new(PAGE_CHECKS_MAX)),
-    });
+pub(super) async fn serve(listener: Listener, site: Arc<Site>) {
     let pending_logins = PendingLogins::default();
     let accept = async {
         loop {
             let (stream, _) = pending_logins.accept(&listener).await;
-            let request = receive(stream, Arc::clone(&server), Arc::clone(&limits));
+            let request = receive(stream, Arc::clone(&site));
             pending_logins.greet(SILENT_MAX, request).await;
         }
     };
@@ -70,7 +75,7 @@ pub async fn serve(listener: Listener, server: Started) {
 }
 
 /// Reads a request, and hands it to a separate task so that new connections can't evict it.
-async fn receive(mut stream: Connection, server: Started, limits: Arc<Limits>) {
+async fn receive(mut stream: Connection, site: Arc<Site>) {
     let mut request = Vec::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
         let read = stream.read_buf(&mut request).await;
@@ -87,30 +92,25 @@ async fn receive(mut stream: Connection, server: Started, limits: Arc<Limits>) {
 
     let mut permits = Vec::new();
     if query == "page" {
-        permits.extend(Arc::clone(&limits.page_checks).acquire_owned().await);
+        permits.extend(Arc::clone(&site.page_checks).acquire_owned().await);
     }
     // The liveness probe bypasses the limit. Other requests may be stuck on a disk or a slow
     // client, and that must not get this replica restarted.
     if path != "/healthz" {
-        permits.extend(Arc::clone(&limits.answers).acquire_owned().await);
+        permits.extend(Arc::clone(&site.answers).acquire_owned().await);
     }
     let (method, path) = (method.to_owned(), path.to_owned());
     tokio::spawn(async move {
         // The client may be gone.
-        let _ = timeout(ANSWER_TIMEOUT, answer(stream, &method, &path, server.get())).await;
+        let _ = timeout(ANSWER_TIMEOUT, answer(stream, &method, &path, &site)).await;
         drop(permits);
     });
 }
 
-async fn answer(
-    mut stream: Connection,
-    method: &str,
-    path: &str,
-    server: Option<&Monitored>,
-) -> io::Result<()> {
+async fn answer(mut stream: Connection, method: &str, path: &str, site: &Site) -> io::Result<()> {
     let (content_type, (status, text)) = match (method, page::file(path)) {
         ("GET" | "HEAD", Some(file)) => (file.content_type, ("200 OK", file.text.to_owned())),
-        ("GET" | "HEAD", None) => (PLAIN_TEXT, reply(path, server).await),
+        ("GET" | "HEAD", None) => (PLAIN_TEXT, reply(path, site).await),
         _ => (PLAIN_TEXT, ("405 Method Not Allowed", "use GET\n".to_owned())),
     };
 
@@ -128,29 +128,49 @@ async fn answer(
     stream.shutdown().await
 }
 
-async fn reply(path: &str, server: Option<&Monitored>) -> (&'static str, String) {
-    const OK: &str = "200 OK";
-    const UNAVAILABLE: &str = "503 Service Unavailable";
-    match (path, server) {
-        ("/metrics", Some(server)) => (OK, metrics::text(server).await),
-        ("/healthz", Some(server)) if server.health.replica.is_stopped() => (
+async fn reply(path: &str, site: &Site) -> (&'static str, String) {
+    match (path, site.replica.get()) {
+        ("/metrics", Some(replica)) => metrics(replica.clone(), site).await,
+        ("/healthz", Some(replica)) if replica.is_stopped() => (
             UNAVAILABLE,
             "the replica's thread has exited; check the log output and restart the replica\n"
                 .into(),
         ),
         ("/healthz", _) => (OK, "running\n".into()),
-        ("/ready" | "/ready/cluster", Some(server)) => {
-            let scope = if path == "/ready" { Scope::Replica } else { Scope::Cluster };
-            let verdict = server.health.check(scope).await;
-            let passes = if scope == Scope::Replica { verdict.ready } else { verdict.safe_to_stop };
-            let (status, first) =
-                if passes { (OK, "ready") } else { (UNAVAILABLE, &*verdict.reason) };
-            let warnings = verdict.degradations.iter().chain(&verdict.warnings);
-            (status, warnings.fold(format!("{first}\n"), |text, it| text + "warning: " + it + "\n"))
+        ("/ready", Some(replica)) => probe(replica.readiness().await, |it| it.ready),
+        ("/ready/cluster", Some(replica)) => {
+            let verdict = replica.health().await.map(|it| it.verdict.unwrap_or_default());
+            probe(verdict, |it| it.safe_to_stop)
         }
         ("/metrics" | "/ready" | "/ready/cluster", None) => {
             (UNAVAILABLE, "the replica is starting\n".into())
         }
         _ => ("404 Not Found", "use / (the status page), /metrics, /healthz or /ready\n".into()),
     }
+}
+
+async fn metrics(replica: Handle, site: &Site) -> (&'static str, String) {
+    if site.scraped_at.lock().is_none_or(|at| at.elapsed() >= SCRAPE_GAP_MAX) {
+        drop(replica.health().await);
+    }
+    *site.scraped_at.lock() = Some(Instant::now());
+    // This asks the file system and runs the application's code, and either may block.
+    match tokio::task::spawn_blocking(move || replica.metrics()).await {
+        Ok(text) => (OK, text),
+        Err(_) => ("500 Internal Server Error", "collecting the metrics panicked\n".into()),
+    }
+}
+
+fn probe(
+    verdict: Result<Verdict, Failure>,
+    passes: fn(&Verdict) -> bool,
+) -> (&'static str, String) {
+    let verdict = match verdict {
+        Ok(verdict) => verdict,
+        Err(failure) => return (UNAVAILABLE, format!("{failure}\n")),
+    };
+    let (status, first) =
+        if passes(&verdict) { (OK, "ready") } else { (UNAVAILABLE, &*verdict.reason) };
+    let warnings = verdict.degradations.iter().chain(&verdict.warnings);
+    (status, warnings.fold(format!("{first}\n"), |text, it| text + "warning: " + it + "\n"))
 }

@@ -132,13 +132,23 @@ function tiles(replica) {
   const tile = (name, value, note) =>
     html('div', { class: 'card' },
       html('dt', {}, name), html('dd', {}, value), html('dd', { class: 'note' }, note));
-  const { leader, dataBytesMax, diskFreeBytes } = replica;
+  const { leader, keys, dataBytesMax, diskFreeBytes } = replica;
+  // Only a key-value store has these metrics. For any other state, we know its checkpoint.
+  const data = keys === undefined ? [
+    tile('Commands', integer(replica.writes), 'applied since the start'),
+    replica.checkpointSlot
+      ? tile('Checkpoint', bytes(replica.checkpointBytes),
+        `at slot ${integer(replica.checkpointSlot)}`)
+      : tile('Checkpoint', 'None', 'on this replica'),
+  ] : [
+    tile('Keys', integer(keys), 'in all databases'),
+    tile('Data', bytes(replica.dataBytes),
+      dataBytesMax ? `limit ${bytes(dataBytesMax)}` : 'no limit'),
+  ];
   return [
     tile('Leader', leader ? `Replica ${leader}` : 'None',
       `commit slot ${integer(replica.commitSlot)}`),
-    tile('Keys', integer(replica.keys), 'in all databases'),
-    tile('Data', bytes(replica.dataBytes),
-      dataBytesMax ? `limit ${bytes(dataBytesMax)}` : 'no limit'),
+    ...data,
     tile('Memory', bytes(replica.residentBytes), 'this process'),
     tile('Log', bytes(replica.logBytes),
       diskFreeBytes !== undefined && `${bytes(diskFreeBytes)} free on disk`),

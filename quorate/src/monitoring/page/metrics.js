@@ -69,6 +69,8 @@ export function snapshot(text) {
     keys: value('quorate_store_keys'),
     dataBytes: value('quorate_store_bytes'),
     dataBytesMax: value('quorate_store_max_bytes'),
+    checkpointSlot: value('quorate_checkpoint_newest_slot'),
+    checkpointBytes: value('quorate_checkpoint_newest_bytes'),
     residentBytes: value('process_resident_memory_bytes'),
     logBytes: value('quorate_log_disk_bytes'),
     diskFreeBytes: value('quorate_disk_available_bytes'),

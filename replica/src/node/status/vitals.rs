@@ -1,0 +1,117 @@
+//! The parts of a replica's health that its peers must know, and the checks of its surroundings.
+
+use crate::node::parts::Parts;
+use crate::status::verdict::{has_healthy_majority, is_fully_connected};
+use crate::status::{Availability, Problem, Severity, Status};
+use quorate_consensus::{Nanos, NodeId, PROTOCOL_NAMED_DATA, RowFlags};
+
+/// The bit of a row's application tag that says that the sender is healthy.
+const HEALTHY: u32 = 1;
+/// The bit that says that the sender is connected to every voter.
+const CONNECTED: u32 = 2;
+/// The bits that are left for the application.
+pub(crate) const APPLICATION_BITS: u32 = !(HEALTHY | CONNECTED);
+
+const DIRECTORY_INTERVAL: Nanos = Nanos::from_millis(200);
+
+/// What the replica has found out about itself, as of its last status.
+#[derive(Default)]
+pub(crate) struct Vitals {
+    /// The replica's own bits of the application tag.
+    pub(crate) tag: u32,
+    pub(crate) is_directory_gone: bool,
+    /// Whether the log was deleted, and the healthy voters are not a majority. A write could then
+    /// commit without being durable, because writes to a deleted file still succeed.
+    pub(crate) lacks_durable_majority: bool,
+    next_directory_check: Nanos,
+    /// The configured members that have been voters since this process started. This way we don't
+    /// report a member that an operator removes later.
+    seen_voters: Vec<NodeId>,
+}
+
+impl Vitals {
+    /// Makes the next status check the directory, because somebody is waiting for an answer.
+    pub(crate) fn recheck_directory(&mut self) {
+        self.next_directory_check = Nanos(0);
+    }
+}
+
+/// Returns whether the sender of a row is healthy, and whether it is connected to every voter.
+pub(super) fn of_peer(flags: RowFlags) -> (bool, bool) {
+    // A library of protocol version 2 says neither, and must not block a rolling upgrade.
+    if flags.protocol() < PROTOCOL_NAMED_DATA && flags.app_tag() == 0 {
+        return (!flags.has(RowFlags::FULL) && !flags.has(RowFlags::STATE_MACHINE_FAILED), true);
+    }
+    (flags.app_tag() & HEALTHY != 0, flags.app_tag() & CONNECTED != 0)
+}
+
+impl Parts {
+    /// Updates the [`Vitals`] from a status that is about to be published.
+    pub(super) fn check_vitals(&mut self, status: &Status) {
+        self.check_directory();
+        if status.recovered_from.is_some() {
+            self.check_recovery(status);
+        }
+
+        let is_healthy = status.leader.is_some()
+            && status.availability != Availability::Unavailable
+            && status.problem.as_ref().is_none_or(Problem::is_warning)
+            && self.env.shared.health.find(Severity::UnsafeToRestart).is_none();
+        let bit = |bit, is_set| if is_set { bit } else { 0 };
+        let tag = bit(HEALTHY, is_healthy) | bit(CONNECTED, is_fully_connected(status));
+
+        let vitals = &mut self.metrics.vitals;
+        vitals.lacks_durable_majority = vitals.is_directory_gone && !has_healthy_majority(status);
+        if std::mem::replace(&mut vitals.tag, tag) != tag {
+            // The periodic checks send the tag, so a quiescent replica must not fall asleep yet.
+            self.checked_at = Nanos(0);
+        }
+    }
+
+    fn check_directory(&mut self) {
+        let (now, log, vitals) = (self.env.now(), self.log.get(), &mut self.metrics.vitals);
+        if now < vitals.next_directory_check {
+            return;
+        }
+        vitals.next_directory_check = now + DIRECTORY_INTERVAL;
+        // If the directory can't be examined, the previous answer stands.
+        let Ok(is_in_place) = log.is_in_place() else { return };
+        vitals.is_directory_gone = !is_in_place;
+        let directory = vitals.is_directory_gone.then(|| log.directory()).flatten();
+        let problem =
+            directory.map(|path| Problem::DirectoryGone { directory: path.display().to_string() });
+        self.env.shared.report_problems("quorate.directory", Vec::from_iter(problem));
+    }
+
+    /// A recovery leaves a single voter, and it is easy to forget to add the others again.
+    fn check_recovery(&mut self, status: &Status) {
+        // A replica that is still catching up would judge an outdated configuration.
+        let is_current = status.leader.is_some() && status.votes && !status.is_replaying();
+        let members = status.configuration.as_ref().filter(|_| is_current);
+        let problem = members.and_then(|members| {
+            let seen = &mut self.metrics.vitals.seen_voters;
+            let mut missing = self.env.options.internal.contacts.clone();
+            missing.retain(|node| !seen.contains(node));
+            let is_voter = |node: &mut NodeId| members.voters.iter().any(|it| it.node == *node);
+            seen.extend(missing.extract_if(.., is_voter));
+            let voters = members.voters.len();
+            (!missing.is_empty()).then_some(Problem::RecoveryUnfinished { voters, missing })
+        });
+        self.env.shared.report_problems("quorate.recovery", Vec::from_iter(problem));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_old_library_is_trusted_without_a_tag() {
+        let row = |protocol: u64, tag: u64| RowFlags(protocol << 16 | tag << 32);
+        assert_eq!(of_peer(row(2, 0)), (true, true));
+        assert_eq!(of_peer(RowFlags(row(2, 0).0 | RowFlags::STATE_MACHINE_FAILED)), (false, true));
+        // An old server sends the same bits, along with a digest.
+        assert_eq!(of_peer(row(2, 0xab00 | 1)), (true, false));
+        assert_eq!(of_peer(row(3, 0)), (false, false));
+    }
+}
