@@ -46,6 +46,22 @@
 
 #define QUORATE_LOG_DEBUG 7
 
+// The severities of quorate_report_problem(). The first needs attention, but fails no check.
+#define QUORATE_PROBLEM_WARNING 1
+
+// It affects clients, so `quorate status` fails.
+#define QUORATE_PROBLEM_DEGRADED 2
+
+// Clients cannot write, so the metric `quorate_accepts_writes` is also 0.
+#define QUORATE_PROBLEM_WRITES_REJECTED 3
+
+// The replica is ready, but would not survive a restart. quorate_safe_to_stop() fails on every
+// voter.
+#define QUORATE_PROBLEM_UNSAFE_TO_RESTART 4
+
+// The replica fails every check, and quorate_ready() waits until the problem has ended.
+#define QUORATE_PROBLEM_NOT_READY 5
+
 // The result of a call or a request. These numbers never change, but new ones may be added.
 // After any error except QUORATE_OUTCOME_UNKNOWN and QUORATE_INTERNAL, the request has had no
 // effect and never will, so it is safe to retry.
@@ -75,8 +91,8 @@ typedef enum {
     QUORATE_NOT_LEADER = 8,
     // Your `query` callback failed. The replica is unaffected.
     QUORATE_QUERY_FAILED = 9,
-    // This replica's log or state machine has failed, or its state has diverged. Use another
-    // replica, and check quorate_status() for the cause.
+    // This replica's log or state machine has failed, its state has diverged, or its data
+    // directory was deleted. Use another replica, and check quorate_status() for the cause.
     QUORATE_REPLICA_FAILED = 10,
     // The replica was stopped.
     QUORATE_STOPPED = 11,
@@ -387,6 +403,18 @@ quorate_code quorate_options_set(quorate_options *options, const char *name, con
 // Frees the options. A running replica does not need them.
 void quorate_options_free(quorate_options *options);
 
+// Adds a problem of your own to the replica's log, status, metrics and health checks, or updates
+// it. It stays until you call quorate_clear_problem(). `kind` is a stable name for scripts, such as
+// "queue_full". `message` is one line that says what is wrong and what to do, and the status page
+// shows it without a login. Reporting a problem does not make the replica reject any request.
+quorate_code quorate_report_problem(const quorate_replica *replica,
+                                    const char *kind,
+                                    int severity,
+                                    const char *message);
+
+// Ends the problem that you reported as `kind`, if there is one.
+quorate_code quorate_clear_problem(const quorate_replica *replica, const char *kind);
+
 // Creates a queue for `replica`. Either of them may be freed first.
 quorate_code quorate_queue_new(const quorate_replica *replica, quorate_queue **queue);
 
@@ -564,11 +592,12 @@ quorate_code quorate_replace_member(const quorate_queue *queue,
 // Removes replica `id` from the cluster, if it is a member. Stop it afterwards.
 quorate_code quorate_remove_member(const quorate_queue *queue, uint16_t id, uint64_t user_data);
 
-// Checks whether this replica can be stopped without losing the quorum. It succeeds once a quorum
-// of the other voters has shown that it can commit a write, and otherwise fails with
-// QUORATE_QUORUM_AT_RISK at the timeout. Call it before each step of a rolling restart. It doesn't
-// lock anything, so stop only one replica at a time. It always fails for a voter in a cluster with
-// one or two voters, and always succeeds for a learner.
+// Checks whether this replica can be stopped without losing the quorum. It succeeds once every
+// other voter has applied a new write, is connected to all voters, and has no problem that is worse
+// than a warning. Otherwise it fails at the timeout with QUORATE_QUORUM_AT_RISK, or with
+// QUORATE_REPLICA_FAILED if this replica would not survive a restart. Call it before each step of a
+// rolling restart. It doesn't lock anything, so stop only one replica at a time. It always fails
+// for a voter in a cluster with one or two voters, and always succeeds for a learner.
 quorate_code quorate_safe_to_stop(const quorate_queue *queue, uint64_t user_data);
 
 // Makes `version` the active application version on all replicas. This cannot be undone:

@@ -233,6 +233,14 @@ public:
         check(quorate_status(*this, &text));
         return std::unique_ptr<char, void (*)(char *)>(text, quorate_string_free).get();
     }
+
+    void report_problem(const std::string &kind, int severity, const std::string &message) {
+        check(quorate_report_problem(*this, kind.c_str(), severity, message.c_str()));
+    }
+
+    void clear_problem(const std::string &kind) {
+        check(quorate_clear_problem(*this, kind.c_str()));
+    }
 };
 
 class Queue : public detail::Handle<quorate_queue, quorate_queue_free> {

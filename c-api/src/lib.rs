@@ -13,6 +13,7 @@ mod error;
 mod logging;
 mod machine;
 mod options;
+mod problems;
 mod queue;
 mod repair;
 mod replica;

@@ -239,11 +239,12 @@ pub extern "C" fn quorate_remove_member(queue: Option<&Queue>, id: u16, user_dat
     submit(queue, user_data, |handle| with_value(handle.remove_member(check_id(id)?), |_| 0))
 }
 
-/// Checks whether this replica can be stopped without losing the quorum. It succeeds once a quorum
-/// of the other voters has shown that it can commit a write, and otherwise fails with
-/// QUORATE_QUORUM_AT_RISK at the timeout. Call it before each step of a rolling restart. It doesn't
-/// lock anything, so stop only one replica at a time. It always fails for a voter in a cluster with
-/// one or two voters, and always succeeds for a learner.
+/// Checks whether this replica can be stopped without losing the quorum. It succeeds once every
+/// other voter has applied a new write, is connected to all voters, and has no problem that is worse
+/// than a warning. Otherwise it fails at the timeout with QUORATE_QUORUM_AT_RISK, or with
+/// QUORATE_REPLICA_FAILED if this replica would not survive a restart. Call it before each step of a
+/// rolling restart. It doesn't lock anything, so stop only one replica at a time. It always fails
+/// for a voter in a cluster with one or two voters, and always succeeds for a learner.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_safe_to_stop(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.safe_to_stop(), |()| 0))

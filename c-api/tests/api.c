@@ -183,6 +183,20 @@ static void failures_and_timers(Node *node) {
     while (sum_of(AWAIT(*node, quorate_query_stale, NULL, 0, 0)) > 0) usleep(10000);
 }
 
+static void own_problems_affect_the_health(Node *node) {
+    INVALID(quorate_report_problem(node->replica, "cache_cold", 0, "wait"));
+    INVALID(quorate_report_problem(node->replica, "cache_cold", QUORATE_PROBLEM_WARNING, NULL));
+    OK(quorate_report_problem(node->replica, "cache_cold", QUORATE_PROBLEM_NOT_READY, "wait"));
+    await_status(node, "\"kind\":\"cache_cold\",\"severity\":\"not_ready\"");
+    char *metrics;
+    OK(quorate_metrics(node->replica, &metrics));
+    REQUIRE(strstr(metrics, "\nquorate_ready 0\n") && strstr(metrics, "\nprocess_open_fds "));
+    quorate_string_free(metrics);
+    OK(quorate_clear_problem(node->replica, "cache_cold"));
+    OK(AWAIT(*node, quorate_ready, 0).code);
+    await_status(node, "\"problem\":null");
+}
+
 static quorate_options *shm_options(int id) {
     quorate_options *options = local_options(id, id, PORT);
     OK(quorate_options_set(options, "transport", "shm:fabric"));
@@ -256,6 +270,7 @@ int main(void) {
     signals_are_left_to_the_application();
     edge_triggered_epoll_gets_each_completion_once(&node);
     failures_and_timers(&node);
+    own_problems_affect_the_health(&node);
     members_and_leadership(&node);
     backup_and_restore(&node);
     a_queue_is_bounded_and_outlives_its_replica(&node);
