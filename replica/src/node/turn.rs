@@ -97,6 +97,8 @@ impl Running<'_> {
         let now = self.parts.env.now();
         // Even an idle log can fail, because its sync thread also removes segments.
         self.poll_durable();
+        // A quiescent replica may have slept for long, and is about to admit a write.
+        self.parts.check_directory();
         self.report_application();
         self.parts.check_requests(Some(self.core));
         if self.parts.clients.sessions.local.silent_since().is_some() {

@@ -50,7 +50,7 @@ impl Running<'_> {
                 failure,
                 is_outage: monitor.availability() == Availability::Unavailable,
                 log_shortage: log.shortage(),
-                lacks_durable_majority: metrics.vitals.lacks_durable_majority,
+                lacks_durable_majority: metrics.vitals.lacks_durable_majority(),
                 leads: self.core.own_ballot(),
                 privileged: env.options.internal.privileged,
                 is_unversioned: self.core.configurations().latest().is_unversioned,

@@ -3,7 +3,7 @@
 use crate::node::parts::Parts;
 use crate::status::verdict::{has_healthy_majority, is_fully_connected};
 use crate::status::{Availability, Problem, Severity, Status};
-use quorate_consensus::{Nanos, NodeId, PROTOCOL_NAMED_DATA, RowFlags};
+use quorate_consensus::{Nanos, NodeId, RowFlags};
 
 /// The bit of a row's application tag that says that the sender is healthy.
 const HEALTHY: u32 = 1;
@@ -20,9 +20,8 @@ pub(crate) struct Vitals {
     /// The replica's own bits of the application tag.
     pub(crate) tag: u32,
     pub(crate) is_directory_gone: bool,
-    /// Whether the log was deleted, and the healthy voters are not a majority. A write could then
-    /// commit without being durable, because writes to a deleted file still succeed.
-    pub(crate) lacks_durable_majority: bool,
+    /// Whether the other healthy voters are a majority by themselves.
+    has_healthy_majority: bool,
     next_directory_check: Nanos,
     /// The configured members that have been voters since this process started. This way we don't
     /// report a member that an operator removes later.
@@ -30,6 +29,13 @@ pub(crate) struct Vitals {
 }
 
 impl Vitals {
+    /// Whether a write could commit without being durable, because writes to a deleted file still
+    /// succeed.
+    #[inline]
+    pub(crate) fn lacks_durable_majority(&self) -> bool {
+        self.is_directory_gone && !self.has_healthy_majority
+    }
+
     /// Makes the next status check the directory, because somebody is waiting for an answer.
     pub(crate) fn recheck_directory(&mut self) {
         self.next_directory_check = Nanos(0);
@@ -38,10 +44,6 @@ impl Vitals {
 
 /// Returns whether the sender of a row is healthy, and whether it is connected to every voter.
 pub(super) fn of_peer(flags: RowFlags) -> (bool, bool) {
-    // A library of protocol version 2 says neither, and must not block a rolling upgrade.
-    if flags.protocol() < PROTOCOL_NAMED_DATA && flags.app_tag() == 0 {
-        return (!flags.has(RowFlags::FULL) && !flags.has(RowFlags::STATE_MACHINE_FAILED), true);
-    }
     (flags.app_tag() & HEALTHY != 0, flags.app_tag() & CONNECTED != 0)
 }
 
@@ -61,14 +63,15 @@ impl Parts {
         let tag = bit(HEALTHY, is_healthy) | bit(CONNECTED, is_fully_connected(status));
 
         let vitals = &mut self.metrics.vitals;
-        vitals.lacks_durable_majority = vitals.is_directory_gone && !has_healthy_majority(status);
+        vitals.has_healthy_majority = has_healthy_majority(status);
         if std::mem::replace(&mut vitals.tag, tag) != tag {
             // The periodic checks send the tag, so a quiescent replica must not fall asleep yet.
             self.checked_at = Nanos(0);
         }
     }
 
-    fn check_directory(&mut self) {
+    /// Checks that the log is still in place, unless that was done just before.
+    pub(crate) fn check_directory(&mut self) {
         let (now, log, vitals) = (self.env.now(), self.log.get(), &mut self.metrics.vitals);
         if now < vitals.next_directory_check {
             return;
@@ -98,20 +101,5 @@ impl Parts {
             (!missing.is_empty()).then_some(Problem::RecoveryUnfinished { voters, missing })
         });
         self.env.shared.report_problems("quorate.recovery", Vec::from_iter(problem));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_old_library_is_trusted_without_a_tag() {
-        let row = |protocol: u64, tag: u64| RowFlags(protocol << 16 | tag << 32);
-        assert_eq!(of_peer(row(2, 0)), (true, true));
-        assert_eq!(of_peer(RowFlags(row(2, 0).0 | RowFlags::STATE_MACHINE_FAILED)), (false, true));
-        // An old server sends the same bits, along with a digest.
-        assert_eq!(of_peer(row(2, 0xab00 | 1)), (true, false));
-        assert_eq!(of_peer(row(3, 0)), (false, false));
     }
 }
