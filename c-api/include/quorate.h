@@ -334,8 +334,8 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 //                                     use TLS if one does. With RDMA, it needs trusted_fabric.
 // tls_key                             A PEM file with the certificate's private key.
 // tls_ca                              A PEM file with the CAs of the replicas' certificates. The
-//                                     three files are read when you set these options, so restart
-//                                     the replica after you renew them.
+//                                     replica reloads the three files when they change, and
+//                                     reports a problem if they are unusable or expire soon.
 // trusted_network             false   "true" lets anyone who can connect act as a member.
 // trusted_fabric              false   "true" allows TLS together with RDMA, which carries the log
 //                                     in clear text.

@@ -9,7 +9,6 @@ use quorate::Builder;
 use quorate::options::{NodeOptions, StorageBackend};
 use quorate::rdma::AdapterOptions;
 use quorate::tls::Tls;
-use quorate::tls::pem::{Pem, PemFiles};
 use std::ffi::c_char;
 use std::mem::MaybeUninit;
 use std::num::NonZeroU8;
@@ -31,9 +30,9 @@ pub struct Options {
     segment_bytes: Option<u64>,
     listen: Option<String>,
     secret: Option<String>,
-    tls_certificate: Option<Pem>,
-    tls_key: Option<Pem>,
-    tls_ca: Option<Pem>,
+    tls_certificate: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+    tls_ca: Option<PathBuf>,
     trusted_network: bool,
     trusted_fabric: bool,
     transport: Transport,
@@ -58,7 +57,10 @@ impl Options {
         let duration = || humantime::parse_duration(value);
         let size = || value.parse::<bytesize::ByteSize>().map(|size| size.0);
         let byte = || value.parse::<u8>().map_err(|_| "expected a number from 0 to 255");
-        let pem = || Pem::read(name, value.into());
+        let pem = || {
+            let file = std::fs::File::open(value).and_then(|_| std::path::absolute(value));
+            file.map_err(|error| format!("cannot read {value}: {error}"))
+        };
         let node = &mut self.node;
         match name {
             "directory" => self.directory = Some(std::path::absolute(value)?),
@@ -133,21 +135,15 @@ impl Options {
     }
 
     fn tls(&self) -> Result<Option<Tls>> {
-        let files = match (&self.tls_certificate, &self.tls_key, &self.tls_ca) {
-            (None, None, None) => return Ok(None),
-            (Some(certificate), Some(key), Some(ca)) => PemFiles {
-                certificate: certificate.clone(),
-                key: key.clone(),
-                ca: Some(ca.clone()),
-            },
-            _ => {
-                return Err(Error::invalid(
-                    "TLS needs all three of the options `tls_certificate`, `tls_key` and `tls_ca`",
-                ));
-            }
-        };
-        let config = files.config().map_err(|error| Error::invalid(error.to_string()))?;
-        Ok(Some(Tls::new(move || config.clone())))
+        match (&self.tls_certificate, &self.tls_key, &self.tls_ca) {
+            (None, None, None) => Ok(None),
+            (Some(certificate), Some(key), Some(ca)) => Tls::from_files(certificate, key, ca)
+                .map(Some)
+                .map_err(|error| Error::invalid(error.to_string())),
+            _ => Err(Error::invalid(
+                "TLS needs all three of the options `tls_certificate`, `tls_key` and `tls_ca`",
+            )),
+        }
     }
 
     pub(crate) fn builder(&self) -> Result<Builder> {
@@ -240,8 +236,8 @@ pub unsafe extern "C" fn quorate_options_add_member(
 ///                                     use TLS if one does. With RDMA, it needs trusted_fabric.
 /// tls_key                             A PEM file with the certificate's private key.
 /// tls_ca                              A PEM file with the CAs of the replicas' certificates. The
-///                                     three files are read when you set these options, so restart
-///                                     the replica after you renew them.
+///                                     replica reloads the three files when they change, and
+///                                     reports a problem if they are unusable or expire soon.
 /// trusted_network             false   "true" lets anyone who can connect act as a member.
 /// trusted_fabric              false   "true" allows TLS together with RDMA, which carries the log
 ///                                     in clear text.

@@ -39,7 +39,9 @@ pub struct Builder {
     #[cfg(feature = "tcp")]
     pub(crate) secret: Option<quorate_transport_tcp::Secret>,
     #[cfg(feature = "tls")]
-    pub(crate) tls: Option<quorate_transport_tcp::Tls>,
+    pub(crate) tls: Option<crate::tls::Tls>,
+    #[cfg(feature = "tls")]
+    pub(crate) client_tls: Option<crate::tls::Tls>,
     #[cfg(feature = "client")]
     pub(crate) clients: Option<String>,
     #[cfg(feature = "client")]
@@ -142,6 +144,8 @@ impl Replica {
             secret: None,
             #[cfg(feature = "tls")]
             tls: None,
+            #[cfg(feature = "tls")]
+            client_tls: None,
             #[cfg(feature = "client")]
             clients: None,
             #[cfg(feature = "client")]
@@ -334,6 +338,7 @@ impl Builder {
 
     /// Enables TLS with certificates for connections between replicas and from `Client`s. If one
     /// replica in a cluster uses it, all of them must. With RDMA, it requires `trusted_fabric`.
+    /// See [`Tls::from_files`](crate::tls::Tls::from_files).
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn tls(mut self, tls: crate::tls::Tls) -> Self {
@@ -509,6 +514,8 @@ impl Builder {
 
         #[cfg(feature = "client")]
         let monitoring = self.monitoring.as_deref().map(MonitoringPort::open).transpose()?;
+        #[cfg(feature = "tls")]
+        let certificates = crate::tls::Monitor::new(&self);
         let transport = self.take_transport()?;
         let log_options = self.log_options()?;
         let medium = open_medium(log_options.medium, &log_options.directory)?;
@@ -534,10 +541,13 @@ impl Builder {
         let front_end = self.front_end.map(Mutex::into_inner);
         #[cfg(feature = "client")]
         let front_end = front_end.or_else(|| listener.as_ref()?.front_end());
+        let runner = Runner::start_with(node, spin, front_end)?;
+        #[cfg(feature = "tls")]
+        certificates.start(runner.handle())?;
         Ok(Replica {
             #[cfg(feature = "client")]
             listener,
-            runner: Runner::start_with(node, spin, front_end)?,
+            runner,
             #[cfg(feature = "client")]
             monitoring,
             cpus: CpuMask::current(),
@@ -705,7 +715,7 @@ impl Builder {
 
 /// Resolves `path` against the working directory. If that fails, so will opening the path, which
 /// reports the error.
-fn absolute(path: PathBuf) -> PathBuf {
+pub(crate) fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 

@@ -169,6 +169,8 @@ mod start_error;
 pub mod streams;
 #[cfg(feature = "tls")]
 pub mod text;
+#[cfg(feature = "tls")]
+pub mod tls;
 #[cfg(feature = "typed")]
 pub mod typed;
 
@@ -292,14 +294,6 @@ pub mod replay {
     #[doc(hidden)]
     pub use quorate_replica::HistoryStart;
     pub use quorate_replica::{Replay, ReplayError, Replayed, Target};
-}
-
-/// TLS between replicas, based on rustls.
-#[cfg(feature = "tls")]
-pub mod tls {
-    #[doc(hidden)]
-    pub use quorate_transport_tcp::pem;
-    pub use quorate_transport_tcp::{Tls, TlsConfig, rustls};
 }
 
 /// Options for selecting an RDMA device with [`Builder::rdma_with`].

@@ -384,8 +384,7 @@ fn tls_config(name: Option<&str>) -> quorate::tls::TlsConfig {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(chain("ca"));
 
-    #[expect(deprecated, reason = "the other provider needs cmake to build")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = quorate::tls::provider();
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let client = client.with_safe_default_protocol_versions().unwrap();
     let client = client.with_root_certificates(roots.clone());

@@ -20,6 +20,8 @@ mod passive;
 mod recovery;
 mod storage;
 mod tcp;
+#[cfg(feature = "tls")]
+mod tls;
 mod transports;
 #[cfg(feature = "typed")]
 mod typed;

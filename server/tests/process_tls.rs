@@ -3,8 +3,8 @@
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::{Cluster, Directory, PATIENCE, QUORATE, Replica, quorate, wait};
 use crate::process_clients;
+use quorate::tls::provider;
 use quorate_cli::config::Config;
-use quorate_resp::tls::provider;
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;

@@ -37,7 +37,6 @@ mod greeting;
 mod links;
 mod listen;
 mod options;
-pub mod pem;
 mod queue;
 mod readiness;
 mod receiver;
@@ -64,7 +63,7 @@ pub use readiness::Readiness;
 pub use rustls;
 pub use secret::{Secret, nonce};
 pub use tcp::{Tcp, TcpTransport};
-pub use tls::{Tls, TlsConfig};
+pub use tls::{Tls, TlsConfig, provider};
 pub use transport::StreamTransport;
 
 #[cfg(test)]

@@ -8,8 +8,7 @@
 //! External pre-shared keys would save that step, but rustls doesn't have them, and their binder
 //! would let a passive observer test guesses of the secret.
 
-use crate::TlsConfig;
-use crate::pem::provider;
+use crate::{TlsConfig, provider};
 use ring::rand::SystemRandom;
 use ring::signature::Ed25519KeyPair;
 use rustls::client::Resumption;

@@ -1,10 +1,19 @@
 //! TLS between replicas, with rustls.
 
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+
+/// The cryptographic algorithms that Quorate uses. Pass them to rustls if you build your own
+/// [`TlsConfig`].
+#[must_use]
+#[expect(deprecated, reason = "the provider with post-quantum algorithms needs cmake to build")]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
 
 /// The rustls configurations for outgoing and incoming connections.
 #[derive(Clone, Debug)]

@@ -7,6 +7,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
 use sha2::{Digest, Sha256};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -60,6 +61,13 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         Ok(params.signed_by(key, &Issuer::new(self.params()?, &self.key))?.pem())
     }
+}
+
+/// For how many more days the first certificate in `file` is valid, counting a part of a day.
+pub(super) fn days_left(file: &Path) -> Result<i64> {
+    let chain = quorate::tls::read_certificates(file)?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(&chain[0])?;
+    Ok(certificate.validity().time_to_expiration().map_or(0, |left| left.whole_days() + 1))
 }
 
 fn params(common_name: &str, days: u16) -> Result<CertificateParams> {

@@ -31,8 +31,8 @@ use crate::shell::quoted;
 use crate::versioned::{self, Migration};
 use anyhow::{Context, Result, bail, ensure};
 use authority::Authority;
+use quorate::tls::{TlsError, TlsFiles};
 use quorate_resp::files;
-use quorate_resp::tls::{CertificateFiles, Port, TlsError, Validity};
 use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -345,7 +345,7 @@ fn warn_about_unknown_password(directory: &Path) -> Result<()> {
 /// Renews the CA's certificate if it would expire before the certificates that it is about to sign.
 fn renew_ca_if_due(args: &SetupArgs) -> Result<bool> {
     let path = args.dir.join(CA_CERTIFICATE);
-    let days_left = Validity::of_file(&path)?.seconds_left() / (24 * 3600) + 1;
+    let days_left = authority::days_left(&path)?;
     let is_due = args.renew && days_left < i64::from(args.days);
     if is_due {
         write(&path, &authority(&args.dir)?.certificate()?, PUBLIC)?;
@@ -371,20 +371,17 @@ fn write_host(
         note(name, copy(&source, &read_existing(&source)?, &directory.join(name), mode)?);
     }
     let password = args.dir.join(ADMIN_PASSWORD);
-    let login = format!("admin:{}", read_existing(&password)?);
+    let login = format!("admin:{}\n", read_existing(&password)?.trim());
     note(ADMIN_LOGIN, copy(&password, &login, &directory.join(ADMIN_LOGIN), OPERATOR)?);
 
-    let files = CertificateFiles {
-        port: Port::Peers,
-        address: host.member(*node).peer,
-        certificate: directory.join("replica.crt"),
-        key: directory.join("replica.key"),
-        ca: Some(directory.join(CA_CERTIFICATE)),
-    };
-    ownership::check(&files.key)?;
-    ownership::check(&files.certificate)?;
+    let (certificate_file, key_file) =
+        (directory.join("replica.crt"), directory.join("replica.key"));
+    let files = TlsFiles::peers(&certificate_file, &key_file, directory.join(CA_CERTIFICATE))
+        .address(host.member(*node).peer);
+    ownership::check(&key_file)?;
+    ownership::check(&certificate_file)?;
     // A certificate keeps the names that it has, even if someone else issued it.
-    let old_names = certified_names(&files.certificate);
+    let old_names = certified_names(&certificate_file);
     let mut names = vec![host.name.parse()?];
     for name in roster.names.iter().chain(old_names.iter().flatten()) {
         if !names.contains(name) && !args.removed_names.contains(name) {
@@ -397,17 +394,17 @@ fn write_host(
         Ok(old) => lacks_name(old) || has_removed(old),
         Err(_) => args.changes_names(),
     };
-    if args.renew || needs_name_change || !files.key.exists() || !files.certificate.exists() {
+    if args.renew || needs_name_change || !key_file.exists() || !certificate_file.exists() {
         old_names?;
         let authority = authority(&args.dir)?;
-        note("replica.key", create(&files.key, SERVICE, new_key)?);
-        let certificate = authority.issue(*node, &names, &read_key(&files.key)?, args.days)?;
-        let replaced = read(&files.certificate)?;
-        note("replica.crt", write(&files.certificate, &certificate, PUBLIC)?);
+        note("replica.key", create(&key_file, SERVICE, new_key)?);
+        let certificate = authority.issue(*node, &names, &read_key(&key_file)?, args.days)?;
+        let replaced = read(&certificate_file)?;
+        note("replica.crt", write(&certificate_file, &certificate, PUBLIC)?);
         if let Err(error) = files.check() {
             match replaced {
-                Some(old) => drop(write(&files.certificate, &old, PUBLIC)?),
-                None => fs::remove_file(&files.certificate)?,
+                Some(old) => drop(write(&certificate_file, &old, PUBLIC)?),
+                None => fs::remove_file(&certificate_file)?,
             }
             if let TlsError::RejectedByPeers { error, .. } = &error {
                 bail!(
@@ -446,8 +443,10 @@ fn updated_config(args: &SetupArgs, roster: &Roster, member: &Member) -> Result<
 
 /// The names in a certificate file; none if it doesn't exist.
 fn certified_names(path: &Path) -> Result<Vec<Name>> {
-    let Some(text) = read(path)? else { return Ok(Vec::new()) };
-    names::of_certificate(&text).map_err(|error| {
+    if !path.try_exists()? {
+        return Ok(Vec::new());
+    }
+    names::of_certificate(path).map_err(|error| {
         anyhow::anyhow!(
             "cannot carry over the names in {}, so it was not replaced: {error}. Renew it with \
              the tool that issued it, or delete it and run this command again with `--name` for \
@@ -610,7 +609,7 @@ fn create_directory(path: &Path) -> Result<()> {
 
 fn read(path: &Path) -> Result<Option<String>> {
     ownership::check(path)?;
-    match fs::read_to_string(path) {
+    match quorate::text::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => text.map(Some).with_context(|| format!("cannot read {}", path.display())),
     }

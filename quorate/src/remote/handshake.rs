@@ -209,12 +209,11 @@ impl Greeting {
     ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage)> {
         let mut greeting = Self::new(stream, options.shard);
         #[cfg(feature = "tls")]
-        if let Some(config) = &options.tls {
-            // A custom network may have addresses without a port.
-            let parsed = address.parse::<crate::HostPort>();
-            let host = parsed.as_ref().map_or(address, crate::HostPort::host);
-            let name = host.to_owned().try_into().map_err(io::Error::other)?;
-            greeting = greeting.connect_tls(Arc::clone(config), name).await?;
+        if let Some(config) =
+            options.tls.clone().or_else(|| Some(options.tls_files.as_ref()?.config()))
+        {
+            let name = crate::tls::server_name(address).map_err(io::Error::other)?;
+            greeting = greeting.connect_tls(config, name).await?;
         }
 
         let hello = ClientMessage::Hello { versions: VERSIONS, shard: greeting.shard };

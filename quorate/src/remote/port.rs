@@ -75,13 +75,19 @@ impl Builder {
     fn guard(&self, address: SocketAddr) -> Result<Guard, StartError> {
         let guard = Guard {
             #[cfg(feature = "tls")]
-            tls: self.tls.clone(),
+            tls: self.client_tls.clone().or_else(|| self.tls.clone()),
             ..self.guard.clone()
         };
         let is_local = address.ip().to_canonical().is_loopback();
         let may_be_open = self.is_network_trusted || is_local && self.secret.is_none();
         let invalid = |message: String| Err(StartError::option("client_secret", message));
         match &guard.secret {
+            #[cfg(feature = "tls")]
+            None if guard.tls.as_ref().is_some_and(|tls| !tls.may_authenticate()) => invalid(
+                "no client could authenticate, because the client port's TLS files have no CA: add \
+                 one, or set `Builder::client_secret`"
+                    .into(),
+            ),
             None if guard.has_tls() || may_be_open => Ok(guard),
             None => invalid(format!(
                 "refusing to accept unauthenticated clients on {address}, because anyone who can \

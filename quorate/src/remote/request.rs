@@ -73,8 +73,11 @@ pub struct ClientOptions {
     /// The client secret ([`crate::Builder::client_secret`]), if the replicas require one. It also
     /// encrypts the connection.
     pub secret: Option<crate::Secret>,
-    /// The TLS configuration, if the replicas use TLS. Their certificates must be valid for the
-    /// hosts in `addresses`.
+    /// The TLS files, if the replicas use TLS. Their certificates must be valid for the hosts in
+    /// `addresses`.
+    #[cfg(feature = "tls")]
+    pub tls_files: Option<crate::tls::ClientTls>,
+    /// A TLS configuration of your own, which takes precedence over `tls_files`.
     #[cfg(feature = "tls")]
     pub tls: Option<std::sync::Arc<crate::tls::rustls::ClientConfig>>,
 }
@@ -95,6 +98,8 @@ impl ClientOptions {
             spin: quorate_replica::SPIN,
             traffic_class: None,
             secret: None,
+            #[cfg(feature = "tls")]
+            tls_files: None,
             #[cfg(feature = "tls")]
             tls: None,
         }

@@ -97,7 +97,9 @@ impl Builder {
         let mut options = StreamOptions::new(self.node, listen, peers, 0);
         options.secret = self.secret.clone();
         #[cfg(feature = "tls")]
-        options.tls.clone_from(&self.tls);
+        if let Some(tls) = &self.tls {
+            options.tls = Some(tls.current.clone());
+        }
         Ok(options)
     }
 }

@@ -2,7 +2,6 @@
 //! `SizeLimits` is cluster-wide, so it is fetched from the backend for each batch.
 
 use crate::connection::event_loop::EventLoop;
-use crate::tls::Certificates;
 use crate::users::Users;
 use crate::wire::parser::ParserLimits;
 use std::sync::Arc;
@@ -109,7 +108,7 @@ impl SizeLimits {
 #[derive(Clone, Debug)]
 pub struct Tls {
     /// The replica's certificate.
-    pub certificates: Certificates,
+    pub certificates: quorate::tls::Tls,
     /// Whether plaintext clients are rejected.
     pub is_required: bool,
 }

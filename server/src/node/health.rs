@@ -1,7 +1,6 @@
 //! Reports the server's own problems to its replica, and decides when clients stop waiting for an
 //! outage to end.
 
-use super::certificates::CertificateHealth;
 use super::drift::Drift;
 use super::{metrics, problem};
 use parking_lot::Mutex;
@@ -24,8 +23,6 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Checked {
     /// The configured data directory. It may not exist if the log is in memory.
     pub directory: Option<PathBuf>,
-    /// The certificates of both ports.
-    pub certificates: CertificateHealth,
     /// The users of the client port.
     pub users: Arc<Users>,
     /// The counters of the client port.
@@ -88,7 +85,6 @@ impl Health {
 
     fn own_problems(&self, status: &Status) -> Vec<Problem> {
         let mut problems = Vec::new();
-        problems.extend(self.checked.certificates.problems());
         problems.extend(self.checked.statistics.lockout());
         let memory = self.keyspace.memory();
         if (1..=memory.used).contains(&memory.max) {

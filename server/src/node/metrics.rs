@@ -1,11 +1,10 @@
 //! What the server adds to its replica's metrics and reports.
 
 use crate::node::health::Health;
-use quorate::metrics::{Kind, Page};
+use quorate::metrics::Page;
 use quorate::status::ServiceInfo;
 use quorate_machine::Keyspace;
 use quorate_resp::Statistics;
-use quorate_resp::tls::Certificates;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,16 +17,6 @@ pub(super) fn export(health: &Arc<Health>) {
             "1 if this replica's ACL users differ from its leader's or from a follower's.",
             f64::from(server.peer_with_other_users(status).is_some()),
         )]);
-        let expiry = |certificates: &Certificates| {
-            let key = certificates.port().setting("tls_certificate");
-            (format!("key=\"{key}\""), certificates.first_to_expire().1.not_after as f64)
-        };
-        page.family(
-            Kind::Gauge,
-            "quorate_certificate_expiry_time_seconds",
-            "Unix time at which the certificate in use, an intermediate or its CA expires.",
-            server.checked.certificates.ports.iter().map(expiry),
-        );
         store(page, &server.keyspace);
     });
     let server = Arc::clone(health);

@@ -2,7 +2,6 @@
 //! clients.
 
 pub mod backend;
-mod certificates;
 mod disk;
 mod drift;
 pub mod health;

@@ -1,18 +1,17 @@
 //! `quorate serve`: runs one replica with its Redis front end.
 
 use crate::node::backend::ReplicaBackend;
-use crate::node::certificates::CertificateHealth;
 use crate::node::drift::Drift;
 use crate::node::health::{Checked, Health};
 use crate::node::listen_error;
 use anyhow::{Context, Result, anyhow, bail};
 use quorate::sockets::{self, Listener};
+use quorate::tls::TlsFiles;
 use quorate::{BytesMut, NodeId, Replica, Secret, random};
 use quorate_cli::config::permissions;
 use quorate_cli::config::{CONNECTIONS_MAX, ClientConfig, Config, ReplicaConfig, memory, network};
 use quorate_machine::KvMachine;
 use quorate_resp::pubsub::{self, Broker, Publisher};
-use quorate_resp::tls::{CertificateFiles, Certificates, Port};
 use quorate_resp::users::Users;
 use quorate_resp::{self as resp, EventLoop};
 use quorate_store::{Command, Limits};
@@ -223,21 +222,16 @@ async fn start(
     ));
     let machine = machine.with_observer(publisher);
     let keyspace = machine.keyspace();
-    let client_certificates = settings.tls.iter().map(|tls| tls.certificates.clone());
-    let mut checked = Checked {
+    let checked = Checked {
         directory: Some(config.replica.directory.clone()),
-        certificates: CertificateHealth::default(),
         users: Arc::clone(&settings.users),
         statistics: Arc::clone(statistics),
         drift: Drift::new(config),
         outage_timeout: config.client.outage_timeout.unwrap_or(quorate_cli::config::OUTAGE_TIMEOUT),
     };
-    checked.certificates.ports.extend(client_certificates);
     let secret = config.replica.secret_file.as_deref().map(read_secret).transpose()?;
-    let replica =
-        start_replica(config, secret.clone(), machine, settings.event_loop.clone(), &mut checked)?;
+    let replica = start_replica(config, secret.clone(), machine, settings)?;
     let handle = replica.handle();
-    tokio::spawn(checked.certificates.clone().test_reloads(handle.clone(), config.members.clone()));
     let health = Health::new(handle.clone(), keyspace, checked);
     tokio::spawn(watch_credentials(config.clone(), secret, Arc::clone(&health)));
     let status = handle.status();
@@ -333,15 +327,14 @@ fn start_replica(
     config: &Config,
     secret: Option<Secret>,
     machine: KvMachine,
-    event_loop: Option<Arc<EventLoop>>,
-    checked: &mut Checked,
+    settings: &resp::Settings,
 ) -> Result<Replica> {
     let mut builder = network(config)
         .storage_backend(config.replica.storage_backend)
         .directory(&config.replica.directory)
         .segment_bytes(config.unstable.segment_bytes)
         .options(config.node_options());
-    if let Some(event_loop) = event_loop {
+    if let Some(event_loop) = settings.event_loop.clone() {
         builder = builder.front_end(event_loop.front_end());
     }
     if let Some(address) = &config.metrics.listen {
@@ -353,9 +346,11 @@ fn start_replica(
     if config.replica.trusted_network {
         builder = builder.trusted_network();
     }
-    if let Some(certificates) = certificates(replica_certificate_files(config))? {
-        checked.certificates.ports.push(certificates.clone());
-        builder = builder.tls(certificates.between_replicas());
+    if let Some(files) = replica_certificate_files(config) {
+        builder = builder.tls(files.open()?);
+    }
+    if let Some(tls) = &settings.tls {
+        builder = builder.client_tls(tls.certificates.clone());
     }
     Ok(builder.start(machine)?)
 }
@@ -475,22 +470,16 @@ fn check_exposure(config: &Config) -> Result<()> {
 }
 
 /// The files for TLS between replicas, if the configuration enables it.
-fn replica_certificate_files(config: &Config) -> Option<CertificateFiles> {
+fn replica_certificate_files(config: &Config) -> Option<TlsFiles> {
     let ReplicaConfig { tls_certificate, tls_key, tls_ca, node, .. } = config.replica.clone();
-    let (address, certificate) = (config.member(node)?.peer.clone(), tls_certificate?);
-    Some(CertificateFiles { port: Port::Peers, address, certificate, key: tls_key?, ca: tls_ca })
+    Some(TlsFiles::peers(tls_certificate?, tls_key?, tls_ca?).address(&config.member(node)?.peer))
 }
 
 /// The files for client TLS, if the configuration enables it.
-fn client_certificate_files(config: &Config) -> Option<CertificateFiles> {
+fn client_certificate_files(config: &Config) -> Option<TlsFiles> {
     let ClientConfig { tls_certificate, tls_key, tls_ca, .. } = config.client.clone();
-    let address = config.member(config.replica.node)?.client.clone();
-    let certificate = tls_certificate?;
-    Some(CertificateFiles { port: Port::Clients, address, certificate, key: tls_key?, ca: tls_ca })
-}
-
-fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>> {
-    Ok(files.map(Certificates::open).transpose()?)
+    let address = &config.member(config.replica.node)?.client;
+    Some(TlsFiles::clients(tls_certificate?, tls_key?, tls_ca).address(address))
 }
 
 /// Reads the cluster secret. Each line is a separate secret, and a peer only has to know one of
@@ -549,7 +538,9 @@ fn front_end_settings(
     event_loop: Option<Arc<EventLoop>>,
 ) -> Result<resp::Settings> {
     let users = Arc::new(users(config)?);
-    let tls = certificates(client_certificate_files(config))?
+    let tls = client_certificate_files(config)
+        .map(TlsFiles::open)
+        .transpose()?
         .map(|certificates| resp::Tls { certificates, is_required: config.client.tls_only });
     let idle_timeout = config.client.idle_timeout.unwrap_or_default();
     let connections = config.client.connections_max;

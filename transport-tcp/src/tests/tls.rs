@@ -1,7 +1,6 @@
 //! Encrypted connections. The certificates in `certificates/` are for these tests only.
 
 use super::{A, B, Running, options, until};
-use crate::rustls::crypto::{CryptoProvider, ring};
 use crate::rustls::pki_types::pem::PemObject;
 use crate::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use crate::rustls::server::WebPkiClientVerifier;
@@ -20,8 +19,7 @@ pub(super) const OTHER: [&[u8]; 2] =
     [include_bytes!("certificates/other.crt"), include_bytes!("certificates/other.key")];
 
 pub(super) fn tls([certificate, key]: [&'static [u8]; 2]) -> Tls {
-    #[expect(deprecated, reason = "the other provider needs cmake to build")]
-    let provider: Arc<CryptoProvider> = Arc::new(ring::default_provider());
+    let provider = crate::provider();
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(CA).unwrap()).unwrap();
     let roots = Arc::new(roots);

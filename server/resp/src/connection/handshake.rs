@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 /// The first byte of a TLS connection. No Redis request starts with it.
@@ -82,7 +83,8 @@ impl Tls {
             return Err(io::ErrorKind::InvalidData.into());
         }
 
-        let handshake = self.certificates.acceptor().accept(stream).into_fallible();
+        let handshake =
+            TlsAcceptor::from(self.certificates.config().server).accept(stream).into_fallible();
         let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, handshake).await else {
             let reason = "the TLS handshake timed out. If this persists, check the network, \
                           including its MTU";

@@ -1,7 +1,6 @@
 //! The client side of TLS, used by the CLI's administrative commands.
 
-use super::{TlsError, handshake, provider};
-use quorate::tls::pem::{Pem, mismatch};
+use quorate::tls::{ClientTls, TlsError, server_name};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -37,18 +36,12 @@ pub struct ClientFiles {
 }
 
 impl ClientFiles {
-    fn load(&self) -> Result<ClientConfig, TlsError> {
-        let builder = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(Pem::read("the CA", self.ca.clone())?.roots()?);
-        let Some((certificate, key)) = self.identity.clone() else {
-            return Ok(builder.with_no_client_auth());
+    fn load(&self) -> Result<Arc<ClientConfig>, TlsError> {
+        let tls = match &self.identity {
+            Some((certificate, key)) => ClientTls::from_files(certificate, key, &self.ca)?,
+            None => ClientTls::from_ca_file(&self.ca)?,
         };
-        let certificate = Pem::read("the client certificate", certificate)?;
-        let key = Pem::read("the client key", key)?;
-        builder
-            .with_client_auth_cert(certificate.certificates()?, key.key()?)
-            .map_err(|error| mismatch(&certificate, &key, error).into())
+        Ok(tls.config())
     }
 }
 
@@ -73,10 +66,9 @@ pub fn secure(
 ) -> Result<Box<dyn Stream>, HandshakeError> {
     let Some(files) = files else { return Ok(Box::new(stream)) };
     let config = files.load().map_err(|error| HandshakeError::Rejected(error.to_string()))?;
-    let name = handshake::server_name(address)
-        .map_err(|error| HandshakeError::Rejected(error.to_string()))?;
+    let name = server_name(address).map_err(|error| HandshakeError::Rejected(error.to_string()))?;
 
-    let mut connection = ClientConnection::new(Arc::new(config), name).map_err(|error| {
+    let mut connection = ClientConnection::new(config, name).map_err(|error| {
         HandshakeError::Rejected(format!(
             "cannot start TLS: {error}. This happened in the local TLS library, before the \
              handshake began. If it persists, please report it as a bug"

@@ -3,34 +3,38 @@
 //! They use the same rustls configurations as real connections, so they catch anything that the
 //! other end would reject.
 
-use super::provider;
-use std::io;
-use std::sync::Arc;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::danger::{
+use super::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use tokio_rustls::rustls::crypto::{
+use super::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use super::rustls::crypto::{
     WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::ParsedCertificate;
-use tokio_rustls::rustls::{
+use super::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use super::rustls::server::ParsedCertificate;
+use super::rustls::{
     CertificateError, ClientConfig, ClientConnection, Connection, DigitallySignedStruct, Error,
-    RootCertStore, ServerConfig, ServerConnection, SignatureScheme,
+    RootCertStore, ServerConfig, ServerConnection, SignatureScheme, StreamOwned,
 };
+use super::{TlsError, provider};
+use crate::HostPort;
+use std::io::{self, Read};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a peer may take to accept the connection, and for each reply.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Extracts the host from `HOST:PORT`, in the form that certificates are checked against.
-pub(super) fn server_name(address: &str) -> io::Result<ServerName<'static>> {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| {
-        io::Error::other(format!(
-            "cannot use TLS with {address}, because its host is not a valid DNS name or IP address"
-        ))
-    })
+///
+/// # Errors
+/// Fails if the host is neither a DNS name nor an IP address.
+pub fn server_name(address: &str) -> Result<ServerName<'static>, TlsError> {
+    // A connector may have addresses without a port.
+    let parsed = HostPort::parse_listen(address);
+    ServerName::try_from(parsed.as_ref().map_or(address, HostPort::host).to_owned())
+        .map_err(|_| TlsError::Name { address: address.into() })
 }
 
 /// Runs a handshake between two configurations in memory.
@@ -38,44 +42,58 @@ pub(super) fn in_memory(
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
     name: ServerName<'static>,
-) -> io::Result<()> {
-    let mut client = ClientConnection::new(client, name).map_err(io::Error::other)?.into();
-    let mut server = ServerConnection::new(server).map_err(io::Error::other)?.into();
+) -> Result<(), Error> {
+    let mut client = ClientConnection::new(client, name)?.into();
+    let mut server = ServerConnection::new(server)?.into();
     while transfer(&mut client, &mut server)? | transfer(&mut server, &mut client)? {}
     Ok(())
 }
 
 /// Delivers everything that `from` has to send. Returns whether there was anything.
-fn transfer(from: &mut Connection, to: &mut Connection) -> io::Result<bool> {
+fn transfer(from: &mut Connection, to: &mut Connection) -> Result<bool, Error> {
+    let general = |error: io::Error| Error::General(error.to_string());
     let mut bytes = Vec::new();
     while from.wants_write() {
-        from.write_tls(&mut bytes)?;
+        from.write_tls(&mut bytes).map_err(general)?;
     }
     let mut rest = bytes.as_slice();
     while !rest.is_empty() {
-        to.read_tls(&mut rest)?;
-        to.process_new_packets().map_err(io::Error::other)?;
+        to.read_tls(&mut rest).map_err(general)?;
+        to.process_new_packets()?;
     }
     Ok(!bytes.is_empty())
 }
 
 /// Runs a handshake with the peer port at `address`, and closes the connection.
-pub(super) async fn with_peer(client: Arc<ClientConfig>, address: &str) -> io::Result<()> {
-    let socket = TcpStream::connect(address).await?;
-    let mut stream = TlsConnector::from(client).connect(server_name(address)?, socket).await?;
+///
+/// The error is `InvalidData` if either end rejects the other's certificate. Any other kind is a
+/// network error, and says nothing about the certificates.
+pub(super) fn with_peer(
+    client: Arc<ClientConfig>,
+    name: ServerName<'static>,
+    address: SocketAddr,
+) -> io::Result<()> {
+    let mut socket = TcpStream::connect_timeout(&address, PEER_TIMEOUT)?;
+    socket.set_read_timeout(Some(PEER_TIMEOUT))?;
+    socket.set_write_timeout(Some(PEER_TIMEOUT))?;
+    let mut session = ClientConnection::new(client, name).map_err(io::Error::other)?;
+    while session.is_handshaking() {
+        session.complete_io(&mut socket)?;
+    }
 
     // In TLS 1.3 the client finishes before the server has checked the client's certificate. The
     // server then either sends an alert, or closes the connection in response to our close.
-    let closed = stream.shutdown().await;
-    match stream.read(&mut [0]).await {
+    session.send_close_notify();
+    let closed = session.write_tls(&mut socket).and_then(|_| socket.shutdown(Shutdown::Write));
+    match StreamOwned::new(session, socket).read(&mut [0]) {
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
         _ => closed,
     }
 }
 
 /// A client configuration that trusts any CA, because our configuration doesn't say which CA the
-/// Redis clients trust.
-pub(super) fn redis_client() -> Result<Arc<ClientConfig>, Error> {
+/// clients trust.
+pub(super) fn trusting_client() -> Result<Arc<ClientConfig>, Error> {
     let verifier = AnyIssuer(provider().signature_verification_algorithms);
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
