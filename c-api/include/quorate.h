@@ -289,6 +289,19 @@ typedef struct {
     const char *type_name;
 } quorate_machine;
 
+// Where quorate_replay() stops. If all fields are 0, that is the end of the log. `quorate log
+// inspect DIRECTORY` lists the commands with their times, and their positions as SLOT.NUMBER.
+typedef struct {
+    // Stop after this slot.
+    uint64_t slot;
+    // Stop within `slot` instead, just before the command with this number.
+    uint32_t before_number;
+    // Stop at this time, in milliseconds since 1970. Don't set `slot` as well.
+    uint64_t time_ms;
+    // If not 0, write a backup even if other replicas may have acknowledged later commands.
+    int accept_loss;
+} quorate_target;
+
 #ifdef __cplusplus
 extern "C" {
 #endif // __cplusplus
@@ -463,6 +476,26 @@ quorate_code quorate_recover(const char *const *directories, int accept_loss);
 // whose log was lost, but lacks any commands that were acknowledged after that commit. The
 // callbacks run on your thread.
 quorate_code quorate_backup_storage(const quorate_machine *machine, const char *path);
+
+// Rebuilds an earlier state from a replica's log, and blocks until `machine` has that state. It
+// must be an in-memory state machine, and start empty. A NULL `target` means the end of the log.
+//
+// `directories` is a NULL-terminated array of log directories, which are only read. If there is
+// just one, its replica may be running. Any others contribute their entries to the end of the log.
+//
+// Unless `path` is NULL, this also writes the state to that file as a backup, for
+// quorate_restore() or `quorate restore`. A backup of the newest state needs the directories of at
+// least half of the voters, or `accept_loss`. The callbacks run on your thread, except for `save`
+// and `release`. With `before_number`, the log is replayed twice, and `restore` resets the state.
+quorate_code quorate_replay(const quorate_machine *machine,
+                            const char *const *directories,
+                            const quorate_target *target,
+                            const char *path);
+
+// Loads the backup file `path` into `machine`, which must be an in-memory state machine, and blocks
+// until that is done. This shows that the backup is intact, and that this release of your program
+// can restore it. The callbacks run on your thread.
+quorate_code quorate_load_backup(const quorate_machine *machine, const char *path);
 
 // Starts a replica on its own threads, and copies `options` and `machine`. It returns without
 // waiting for the cluster (see quorate_init() and quorate_ready()). If it fails, no more callbacks

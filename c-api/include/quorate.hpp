@@ -13,6 +13,7 @@
 #include <string>
 #include <string_view>
 #include <typeinfo>
+#include <vector>
 
 #include "quorate.h"
 
@@ -171,6 +172,14 @@ template <class Machine> Table table(Machine &machine) {
     return table;
 }
 
+inline Table memory_table(InMemory &machine) {
+    auto table = detail::table(machine);
+    table.save = run<InMemory::Save>;
+    table.restore = call<InMemory, &InMemory::restore>;
+    table.checkpoint_format = machine.checkpoint_format();
+    return table;
+}
+
 // `scratch` must outlive the table.
 inline Table disk_table(OnDisk &machine, const std::string &scratch) {
     auto table = detail::table(machine);
@@ -189,6 +198,21 @@ inline Table disk_table(OnDisk &machine, const std::string &scratch) {
 }
 
 } // namespace detail
+
+// See quorate_replay(). With an empty `path`, no backup is written.
+inline void replay(InMemory &machine, const std::vector<std::string> &directories,
+                   const quorate_target &target = {}, const std::string &path = "") {
+    auto table = detail::memory_table(machine);
+    std::vector<const char *> paths;
+    for (auto &directory : directories) paths.push_back(directory.c_str());
+    paths.push_back(nullptr);
+    check(quorate_replay(&table, paths.data(), &target, path.empty() ? nullptr : path.c_str()));
+}
+
+inline void load_backup(InMemory &machine, const std::string &path) {
+    auto table = detail::memory_table(machine);
+    check(quorate_load_backup(&table, path.c_str()));
+}
 
 inline void backup_storage(OnDisk &machine, const std::string &path) {
     auto scratch = machine.scratch_directory();
@@ -215,10 +239,7 @@ public:
 class Replica : public detail::Handle<quorate_replica, quorate_stop> {
 public:
     Replica(const quorate_options *options, InMemory &machine) {
-        auto table = detail::table(machine);
-        table.save = detail::run<InMemory::Save>;
-        table.restore = detail::call<InMemory, &InMemory::restore>;
-        table.checkpoint_format = machine.checkpoint_format();
+        auto table = detail::memory_table(machine);
         create(quorate_start, options, &table);
     }
 

@@ -16,6 +16,7 @@ mod options;
 mod problems;
 mod queue;
 mod repair;
+mod replay;
 mod replica;
 mod requests;
 mod snapshot;

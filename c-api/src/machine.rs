@@ -316,6 +316,7 @@ pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> 
 }
 
 /// A state machine that is known by its table's names, and not by our Rust type.
+#[derive(Clone)]
 pub(crate) struct Identified {
     machine: InMemory,
     identity: ApplicationIdentity,
@@ -429,13 +430,14 @@ macro_rules! shared_methods {
     };
 }
 
+#[derive(Clone)]
 struct InMemory {
     callbacks: Arc<Callbacks>,
 }
 
 /// Reports an error from a method that cannot return one, by unwinding to the replica's panic
 /// guard. The callback has already returned, so we don't unwind through any C frames.
-fn or_unwind<T>(outcome: io::Result<T>) -> T {
+pub(crate) fn or_unwind<T>(outcome: io::Result<T>) -> T {
     outcome.unwrap_or_else(|error| std::panic::resume_unwind(Box::new(error)))
 }
 

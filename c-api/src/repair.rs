@@ -1,10 +1,10 @@
 //! Repairs of a stopped replica's data.
 
 use crate::arguments::{required, string};
-use crate::error::{Code, Error, entry, reject_in_callback};
+use crate::error::{Code, Error, Result, entry, reject_in_callback};
 use crate::machine::{self, Loaded, Machine};
-use crate::requests::replace_file;
 use quorate::Slot;
+use quorate::backup::write_file;
 use quorate::repair::{Recovery, Skip};
 use std::ffi::{c_char, c_int};
 use std::path::{Path, PathBuf};
@@ -39,22 +39,9 @@ pub unsafe extern "C" fn quorate_recover(
     accept_loss: c_int,
 ) -> Code {
     entry(|| {
-        required((!directories.is_null()).then_some(()), "directories")?;
-        let mut paths = Vec::new();
-        let mut next = directories;
-        // SAFETY: the caller passes an array that ends with NULL, and we stop reading there.
-        while let path = unsafe { next.read() }
-            && !path.is_null()
-        {
-            // SAFETY: each element before the NULL is a string.
-            paths.push(PathBuf::from(unsafe { string(path, "directories") }?));
-            next = next.wrapping_add(1);
-        }
-        let Some((first, others)) = paths.split_first() else {
-            return Err(Error::invalid("`directories` must have at least one directory"));
-        };
-
-        let recovery = Recovery::plan(first, others)?;
+        // SAFETY: the caller passes such an array, or NULL.
+        let (first, others) = unsafe { paths(directories) }?;
+        let recovery = Recovery::plan(&first, &others)?;
         if recovery.may_lose() && accept_loss == 0 {
             let missing: Vec<_> = recovery.missing().iter().map(ToString::to_string).collect();
             return Err(Error::invalid(format!(
@@ -88,8 +75,30 @@ pub unsafe extern "C" fn quorate_backup_storage(
             return Err(Error::invalid("only an on-disk state machine has storage to back up"));
         };
         let written = std::path::absolute(path)
-            .and_then(|path| replace_file(&path, |file| storage.backup(file)));
+            .and_then(|path| write_file(&path, |file| storage.backup(file)));
         written.map_err(|error| Error::file(path, error))?;
         Ok(())
     })
+}
+
+/// Returns the first of `directories`, and the others.
+///
+/// # Safety
+/// `directories` is NULL, or an array of strings that ends with NULL.
+pub(crate) unsafe fn paths(directories: *const *const c_char) -> Result<(PathBuf, Vec<PathBuf>)> {
+    required((!directories.is_null()).then_some(()), "directories")?;
+    let mut paths = Vec::new();
+    let mut next = directories;
+    // SAFETY: the caller passes an array that ends with NULL, and we stop reading there.
+    while let path = unsafe { next.read() }
+        && !path.is_null()
+    {
+        // SAFETY: each element before the NULL is a string.
+        paths.push(PathBuf::from(unsafe { string(path, "directories") }?));
+        next = next.wrapping_add(1);
+    }
+    if paths.is_empty() {
+        return Err(Error::invalid("`directories` must have at least one directory"));
+    }
+    Ok((paths.remove(0), paths))
 }

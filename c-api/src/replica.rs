@@ -20,7 +20,7 @@ pub struct Replica {
 }
 
 /// Dropping this waits until no thread can call the state machine any more.
-struct LastCallback(mpsc::Receiver<()>);
+pub(crate) struct LastCallback(pub(crate) mpsc::Receiver<()>);
 
 impl Drop for LastCallback {
     fn drop(&mut self) {

@@ -4,17 +4,12 @@ use crate::arguments::{bytes, required, string};
 use crate::error::{Code, Error, Result, entry};
 use crate::options::{check_address, check_id};
 use crate::queue::{Event, Queue, Request, Success};
-use quorate::backup::BackupError;
+use quorate::backup::{BackupError, write_file};
 use quorate::members::{Address, MemberChange};
 use quorate::status::{Availability, Notification};
 use quorate::{Consistency, Failure, Handle, NodeId, Reason};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use std::ffi::{c_char, c_void};
-use std::fs::{self, File};
-use std::io::Seek;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::fs::File;
 use std::sync::Arc;
 
 #[inline]
@@ -326,7 +321,7 @@ pub unsafe extern "C" fn quorate_backup(
         let handle = handle.clone();
         let run = move || {
             let write = |file: &File| Ok(handle.backup(file)?.slot.0);
-            let outcome = replace_file(&absolute, write).map_err(|error| match error {
+            let outcome = write_file(&absolute, write).map_err(|error| match error {
                 // The outcome is never unknown. The file is unchanged even if the replica finishes
                 // its checkpoint.
                 BackupError::Replica(Failure::Rejected(why) | Failure::Unknown(why)) => {
@@ -358,45 +353,6 @@ pub unsafe extern "C" fn quorate_backup(
         };
         with_value(async move { outcome.await.map_err(panicked)? }, |slot| slot)
     })
-}
-
-/// Replaces `path` atomically and durably with a private file that `write` fills with a backup,
-/// unless that would lose data.
-pub(crate) fn replace_file<T, E: From<std::io::Error>>(
-    path: &Path,
-    write: impl FnOnce(&File) -> std::result::Result<T, E>,
-) -> std::result::Result<T, E> {
-    // The rename would replace a device or a pipe instead of writing to it.
-    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-        let why = "it exists, but is not a regular file; choose another path";
-        return Err(std::io::Error::other(why).into());
-    }
-    let partial = path.with_added_extension(format!("{:x}.partial", quorate::random()));
-    // An unnamed file disappears in a crash, but not every file system supports O_TMPFILE, and
-    // naming it later needs /proc (open(2)).
-    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    let unnamed = rustix::fs::open(path.with_file_name("."), flags, Mode::from(0o600)).ok();
-    let link = unnamed.as_ref().map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
-    let (file, link) = match unnamed.zip(link).filter(|(_, link)| Path::new(link).exists()) {
-        Some((file, link)) => (File::from(file), Some(link)),
-        None => (
-            File::options().read(true).write(true).create_new(true).mode(0o600).open(&partial)?,
-            None,
-        ),
-    };
-    let outcome = write(&file).and_then(|written| {
-        file.sync_all()?;
-        (&file).rewind()?;
-        quorate::backup::check_replacement(path, &file)?;
-        if let Some(link) = link {
-            rustix::fs::linkat(CWD, link, CWD, &partial, AtFlags::SYMLINK_FOLLOW)
-                .map_err(std::io::Error::from)?;
-        }
-        fs::rename(&partial, path)?;
-        File::open(path.with_file_name("."))?.sync_all()?;
-        Ok(written)
-    });
-    outcome.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
 /// Completes with the next quorate_event, and never times out. Events are collected from the moment

@@ -18,13 +18,14 @@ using quorate::check;
 struct Text : quorate::InMemory {
     std::string text;
     std::atomic<bool> is_faulty{false};
-    std::atomic<uint64_t> poisoned_slot{0};
+    std::atomic<uint64_t> poisoned_slot{0}, last_slot{0};
 
     std::string apply(const quorate::Context &context, std::string_view more) override {
         if (more == "poison") {
             poisoned_slot = context.slot;
             throw std::runtime_error("injected");
         }
+        last_slot = context.slot;
         text += is_faulty.exchange(false) ? "?" : more;
         return "";
     }
@@ -171,6 +172,35 @@ static void recover_from_quorum_loss() {
     assert(first.query() == "ab");
 }
 
+static void replay_to_before_a_mistake() {
+    quorate_target mistake{};
+    {
+        Node<Text> node(options("undo", 1, 1));
+        node.run(quorate_init);
+        node.propose("a");
+        node.propose("!");
+        mistake.slot = node.machine.last_slot;
+        mistake.before_number = 1;
+        node.propose("b");
+        node.propose("c");
+    }
+    Text newest, earlier, loaded;
+    quorate::replay(newest, {"undo1"});
+    assert(newest.text == "a!bc");
+    quorate::replay(earlier, {"undo1"}, mistake, "undo.backup");
+    assert(earlier.text == "a");
+    quorate::load_backup(loaded, "undo.backup");
+    assert(loaded.text == "a");
+
+    std::filesystem::resize_file("undo.backup", 100);
+    try {
+        quorate::load_backup(loaded, "undo.backup");
+        assert(false);
+    } catch (const quorate::Error &error) {
+        assert(error.code == QUORATE_IO);
+    }
+}
+
 // A database in a global variable, which outlives its replicas.
 struct Database {
     std::string text, position;
@@ -224,5 +254,6 @@ int main() {
     bad_tls_options_fail();
     raise_limit_and_skip_slot();
     recover_from_quorum_loss();
+    replay_to_before_a_mistake();
     rescue_storage_without_log();
 }

@@ -7,6 +7,7 @@
 //! | [`local`] | `quorate cluster`: runs a cluster of processes on this host |
 //! | [`setup`] | `quorate setup`: generates configuration files and credentials |
 //! | [`admin`] | commands that administer a running cluster |
+//! | [`offline`] | commands that work on a data directory |
 //! | [`hint`] | hints on how to fix errors |
 //! | [`doctor`] | `quorate doctor`: checks what this host supports |
 //! | [`mod@bench`] | `quorate bench`: checks and measures hosts |
@@ -31,6 +32,7 @@ pub mod doctor;
 pub mod hint;
 pub mod local;
 pub mod logging;
+pub mod offline;
 pub mod point_in_time;
 pub mod setup;
 pub mod shell;

@@ -3,12 +3,15 @@
 //! A running replica writes a backup with [`crate::Handle::backup`]. The functions in this module
 //! work on the resulting file and don't need a running replica.
 
-use crate::{Builder, StartError, random};
+use crate::{ApplicationIdentity, Builder, StartError, random};
 use quorate_pmem_log::{BlockStream, CheckpointId, LogOptions};
 use quorate_replica::{AnyStateMachine, CheckpointView};
 pub use quorate_replica::{BackupError, CheckpointTaken, RestoreError, RestoredBackup};
-use std::fs::File;
-use std::io::{self, Read};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use std::fs::{self, File};
+use std::io::{self, Read, Seek};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// Reads a whole backup and checks that it is complete and not corrupt. Returns the cluster and the
@@ -33,6 +36,16 @@ pub fn verify_with(
     quorate_replica::verify_backup(backup, inspect).map(Source::of)
 }
 
+/// Reads only the start of a backup, and returns its source and the application that wrote it.
+///
+/// # Errors
+/// Fails if reading from `backup` fails, or if its start is truncated or corrupt.
+#[doc(hidden)]
+pub fn identify(backup: impl Read) -> io::Result<(Source, ApplicationIdentity)> {
+    let (source, application) = quorate_replica::identify_backup(backup)?;
+    Ok((Source::of(source), application))
+}
+
 /// Loads a backup into `machine` without creating a replica.
 ///
 /// This is a stronger check than [`verify`], because it also shows that the current version of your
@@ -42,6 +55,50 @@ pub fn verify_with(
 /// Returns [`RestoreError::Backup`] if the backup cannot be read or `machine` cannot restore it.
 pub fn load(backup: impl Read, machine: &mut impl AnyStateMachine) -> Result<Source, RestoreError> {
     quorate_replica::check_backup(backup, machine).map(Source::of)
+}
+
+/// Creates or replaces `path`, atomically and durably, with a private file that `write` fills with
+/// a backup: `write_file(path, |file| handle.backup(file))`.
+///
+/// # Errors
+/// Fails if `write` or [`check_replacement`] does, or if the file cannot be written. An existing
+/// file is then unchanged.
+pub fn write_file<T, E: From<io::Error>>(
+    path: impl AsRef<Path>,
+    write: impl FnOnce(&File) -> Result<T, E>,
+) -> Result<T, E> {
+    let path = path.as_ref();
+    // The rename would replace a device or a pipe instead of writing to it.
+    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+        let why = "it exists, but is not a regular file; choose another path";
+        return Err(io::Error::other(why).into());
+    }
+    let partial = path.with_added_extension(format!("{:x}.partial", random()));
+    // An unnamed file disappears in a crash, but not every file system supports O_TMPFILE, and
+    // naming it later needs /proc (open(2)).
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let unnamed = rustix::fs::open(path.with_file_name("."), flags, Mode::from(0o600)).ok();
+    let link = unnamed.as_ref().map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
+    let (file, link) = match unnamed.zip(link).filter(|(_, link)| Path::new(link).exists()) {
+        Some((file, link)) => (File::from(file), Some(link)),
+        None => (
+            File::options().read(true).write(true).create_new(true).mode(0o600).open(&partial)?,
+            None,
+        ),
+    };
+    let outcome = write(&file).and_then(|written| {
+        file.sync_all()?;
+        (&file).rewind()?;
+        check_replacement(path, &file)?;
+        if let Some(link) = link {
+            rustix::fs::linkat(CWD, link, CWD, &partial, AtFlags::SYMLINK_FOLLOW)
+                .map_err(io::Error::from)?;
+        }
+        fs::rename(&partial, path)?;
+        File::open(path.with_file_name("."))?.sync_all()?;
+        Ok(written)
+    });
+    outcome.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
 /// Checks that nothing is lost if the backup `new` replaces the file at `path`. Write a backup to a

@@ -161,6 +161,7 @@ pub mod hosting;
 mod monitoring;
 #[cfg(feature = "client")]
 mod remote;
+pub mod replay;
 #[cfg(feature = "tcp")]
 #[doc(hidden)]
 pub mod sockets;
@@ -285,15 +286,6 @@ pub mod errors {
 /// ```
 pub mod metrics {
     pub use quorate_replica::metrics::{Kind, Page};
-}
-
-/// Replaying a stopped replica's log into a state machine, one slot at a time, to debug how it
-/// reached its state.
-pub mod replay {
-    pub use quorate_consensus::ValueKind;
-    #[doc(hidden)]
-    pub use quorate_replica::HistoryStart;
-    pub use quorate_replica::{Replay, ReplayError, Replayed, Target};
 }
 
 /// Options for selecting an RDMA device with [`Builder::rdma_with`].

@@ -68,7 +68,8 @@ pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
 pub use offline::replay::{HistoryStart, Replay, Replayed, Target};
 pub use offline::replay_error::ReplayError;
 pub use offline::restore::{
-    RestoreError, RestoredBackup, check_backup, import, restore, restore_into, verify_backup,
+    RestoreError, RestoredBackup, check_backup, identify_backup, import, restore, restore_into,
+    verify_backup,
 };
 pub use offline::skip::Skip;
 pub use options::{

@@ -8,11 +8,12 @@ use quorate_cli::admin::{
 use quorate_cli::arguments::{Cli, Command, ConfigCommand};
 use quorate_cli::config::{Config, location, permissions};
 use quorate_cli::local::cluster;
+use quorate_cli::offline::log_command;
 use quorate_cli::{command_docs, doctor, hint, logging, setup};
 use quorate_ffi::allocator::avoid_stalls;
 use quorate_server::backup;
 use quorate_server::node::serve;
-use quorate_server::offline::{log_command, recover, replay, restore};
+use quorate_server::offline::{RedisCommands, recover, replay, restore};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
@@ -91,7 +92,7 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
         Command::Checkpoint(args) => checkpoint::run(args),
         Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(args),
-        Command::Log(command) => log_command::run(command),
+        Command::Log(command) => log_command::run(command, &RedisCommands),
         Command::Rebuild(args) => rebuild::run(args),
         Command::Activate(args) => activate::run(args),
         Command::ResetTime(cluster) => reset_time::run(cluster),

@@ -25,6 +25,7 @@ mod process_logging;
 mod process_members;
 mod process_monitoring;
 mod process_nics;
+mod process_offline;
 mod process_operations;
 mod process_pages;
 mod process_partitions;

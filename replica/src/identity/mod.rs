@@ -117,6 +117,12 @@ impl ApplicationIdentity {
         Self::new(MachineKind::Server, Some("quorate-server"), "", newest_version)
     }
 
+    /// Whether this is the Quorate server.
+    #[must_use]
+    pub fn is_server(&self) -> bool {
+        self.kind == MachineKind::Server
+    }
+
     /// The declared name, or else the one that is derived from the state machine's type.
     #[must_use]
     pub fn name(&self) -> &str {

@@ -1,6 +1,6 @@
 //! The file in which a data directory names its application (rule V7).
 
-use super::{ApplicationIdentity, ApplicationMismatch, unnamed};
+use super::{ApplicationIdentity, ApplicationMismatch, MachineKind, unnamed};
 use crate::checkpoint::{Preamble, read_preamble};
 use crate::node::NodeError;
 use crate::offline::restore::NO_CLUSTER;
@@ -152,6 +152,31 @@ fn check_contents(
         own.check_shard("this", &writer, &subject)?;
     }
     Ok(Some(writer))
+}
+
+impl ApplicationIdentity {
+    /// The application that has written a directory, as far as its data tells.
+    #[must_use]
+    pub fn of_log(log: &LogReader) -> Self {
+        if let Ok(Some(stored)) = StoredIdentity::read(&**log.medium()) {
+            return stored.application;
+        }
+        match newest_checkpoint(log) {
+            Some((preamble, prefix)) => Self::of_image(&preamble, &prefix),
+            None => Self::of_unnamed(|server| unnamed::check_first_commands(log, server, "")),
+        }
+    }
+
+    /// The application that has written a checkpoint or a backup, whose state starts with `prefix`.
+    pub(crate) fn of_image(preamble: &Preamble, prefix: &[u8]) -> Self {
+        let named = preamble.application.as_deref().and_then(|it| Self::decode(it, "").ok());
+        named.unwrap_or_else(|| Self::of_unnamed(|server| unnamed::check_state(prefix, server, "")))
+    }
+
+    fn of_unnamed(check: impl FnOnce(&Self) -> Result<(), ApplicationMismatch>) -> Self {
+        let server = Self::of_server(1);
+        if check(&server).is_ok() { server } else { Self::new(MachineKind::Raw, None, "", 1) }
+    }
 }
 
 /// The preamble of the newest readable checkpoint, and the first bytes of its state.

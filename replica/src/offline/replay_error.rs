@@ -130,6 +130,42 @@ pub enum ReplayError {
         /// The slots that a replay can reach.
         reachable: String,
     },
+    /// The command of [`crate::Target::Before`] did not take effect at that position.
+    #[error(
+        "the command at {slot}.{number} was logged but not executed at that position, because it \
+         was postponed or is a retry. Run `quorate log inspect` to find the command's other \
+         position, and use that one"
+    )]
+    NotExecuted {
+        /// The requested slot.
+        slot: Slot,
+        /// The requested command.
+        number: u32,
+    },
+    /// The requested time is before the cluster's first write.
+    #[error(
+        "that time is before the first write to this cluster: choose a later time, and check its \
+         time zone"
+    )]
+    BeforeFirstWrite,
+    /// An export could lack acknowledged writes. See [`crate::Replay::may_lose`].
+    #[error(
+        "nothing was exported, because the other replicas may have acknowledged writes after slot \
+         {applied}, where this log ends. Stop the replicas and merge their directories, until you \
+         have at least half of the voters. If those are lost, set `accept_loss`"
+    )]
+    MayLose {
+        /// The last slot that was replayed.
+        applied: Slot,
+    },
+    /// The backup could not be written.
+    #[error("cannot write {path}: {source}")]
+    Export {
+        /// The backup file.
+        path: std::path::PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
     /// The state machine rejected a valid checkpoint.
     #[error("the state machine cannot restore the checkpoint at slot {slot}: {source}")]
     Restore {

@@ -27,6 +27,7 @@
 
 use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Head, Preamble, Source, read_head, read_preamble};
+use crate::identity::ApplicationIdentity;
 use crate::identity::stored::check_image;
 use crate::identity::unnamed::read_prefix;
 use crate::state::state_machine::AnyStateMachine;
@@ -172,6 +173,20 @@ pub fn check_backup(
     let mut image = Read::chain(&prefix[..], image);
     preamble.restore(machine, &mut image).map_err(RestoreError::Backup)?;
     Ok((preamble.head.id, preamble.head.machine_time_ms()))
+}
+
+/// Reads the start of a backup. Returns its ID and replicated time, and the application that has
+/// written it.
+///
+/// # Errors
+/// Returns the error from `backup`, or an error that describes the corruption.
+pub fn identify_backup(
+    backup: impl Read,
+) -> io::Result<((CheckpointId, u64), ApplicationIdentity)> {
+    let mut image = BlockStream::new(backup)?;
+    let preamble = read_preamble(&mut image)?;
+    let application = ApplicationIdentity::of_image(&preamble, &read_prefix(&mut image)?);
+    Ok(((preamble.head.id, preamble.head.machine_time_ms()), application))
 }
 
 /// Reads a backup to the end and verifies its checksums. `inspect` receives the state machine's

@@ -1,8 +1,8 @@
-//! Commands that work on a replica's directory. Only `log inspect` and `replay` allow the replica
-//! to be running.
+//! What the offline commands in [`quorate_cli::offline`] need to know about the Redis data set.
 
-mod inspect;
-pub mod log_command;
+mod commands;
 pub mod recover;
 pub mod replay;
 pub mod restore;
+
+pub use commands::RedisCommands;

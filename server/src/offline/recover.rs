@@ -1,6 +1,5 @@
 //! `quorate recover`: starts a new cluster from the replicas that survived a permanent quorum loss.
 
-use super::log_command::slot_range;
 use anyhow::{Result, anyhow, bail};
 use quorate::NodeId;
 use quorate::repair::{RecoverError, Recovery};
@@ -8,6 +7,7 @@ use quorate_cli::admin::{self, AdminError};
 use quorate_cli::arguments::RecoverArgs;
 use quorate_cli::config::Config;
 use quorate_cli::hint::Hint;
+use quorate_cli::offline::log_command::slot_range;
 use quorate_cli::shell::quoted;
 use quorate_cli::{print, println};
 use quorate_consensus::BootstrapRecord;

@@ -1,13 +1,14 @@
 //! `quorate replay`: reconstructs an earlier state from a replica's directory, and can save it as a
 //! backup.
 
+use super::commands::command_names;
 use crate::backup::{Destination, Format, expiry_note};
-use crate::offline::inspect::{command_names, history_line};
-use crate::offline::log_command::value_kind_name;
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use quorate::Slot;
-use quorate::replay::{HistoryStart, Replay, ReplayError, Target};
+use anyhow::{Context, Result, anyhow, ensure};
+use quorate::replay::{HistoryStart, PointInTime, Replay, ReplayError, Target};
+use quorate::{ApplicationIdentity, Slot};
 use quorate_cli::arguments::ReplayArgs;
+use quorate_cli::offline::history_line;
+use quorate_cli::offline::log_command::{slot_range, value_kind_name};
 use quorate_cli::output::quantity;
 use quorate_cli::point_in_time::format_time;
 use quorate_machine::KvMachine;
@@ -35,22 +36,12 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
     let messages = export.as_ref().map(|(_, destination)| destination.messages());
     let mut out = BufWriter::new(messages.unwrap_or_else(|| Box::new(io::stdout())));
 
-    if let Target::Before { slot, number } = target {
-        let is_executed = open(args, target)?.is_command_executed();
-        ensure!(
-            is_executed.map_err(|error| explain(error, &args.directory))?,
-            "the command at {slot}.{number} was logged but not executed at that position, because \
-             it was postponed or is a retry. Run `quorate log inspect` to find the command's \
-             other position, and use that one"
-        );
-    }
-
-    let mut replay = open(args, target)?;
     let mut written = Ok(());
-    let chosen = replay.chosen();
-    let ran = replay.run(&mut |step| {
+    let point = PointInTime::new(&args.directory, target).merge(&args.merge);
+    let new_machine = || KvMachine::new(Limits::default());
+    let replay = point.replay_with(new_machine, |step, is_committed| {
         // The list is for comparing replicas, which may differ in their later slots.
-        if args.slots && step.slot <= chosen && written.is_ok() {
+        if args.slots && is_committed && written.is_ok() {
             let kind = value_kind_name(step.kind);
             let slot = step.slot.0;
             let commands = step.commands;
@@ -58,13 +49,7 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
             written = writeln!(out, "{slot:>12} {digest:016x} {kind:<13} {commands}");
         }
     });
-    ran.map_err(|error| explain(error, &args.directory))?;
-    if matches!(target, Target::Time(_)) && replay.time_ms() == 0 {
-        bail!(
-            "the time given with --to is before the first write to this cluster: choose a later \
-             time, and check its time zone"
-        );
-    }
+    let replay = replay.map_err(|error| explain(error, &args.directory))?;
 
     let mut text = summary(&replay, target);
     if let Some((path, destination)) = export {
@@ -90,26 +75,29 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
     }
 }
 
-fn open(args: &ReplayArgs, target: Target) -> Result<Replay<KvMachine>> {
-    let directory = &args.directory;
-    match Replay::open_merged(directory, &args.merge, KvMachine::new(Limits::default()), target) {
+/// Adds CLI-specific advice, and a hint if a running replica may have caused the error.
+fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
+    let is_running = matches!(FileMedium::open_read_only(directory), Err(OpenError::Locked { .. }));
+    let log = LogReader::open_live(directory).ok();
+    match error {
         // The library's error only mentions slots, but the operator may have asked for a time.
-        Err(ReplayError::TooEarly { .. }) => {
-            let start = HistoryStart::of(&LogReader::open_live(directory)?)?;
-            bail!(
+        ReplayError::TooEarly { .. }
+            if let Some(Ok(start)) = log.as_ref().map(HistoryStart::of) =>
+        {
+            anyhow!(
                 "cannot replay to that time: {}. Choose a later time, try another replica's \
                  directory, or restore a backup",
                 history_line(start)
             )
         }
-        opened => opened.map_err(|error| explain(error, directory)),
-    }
-}
-
-/// Adds CLI-specific advice, and a hint if a running replica may have caused the error.
-fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
-    let is_running = matches!(FileMedium::open_read_only(directory), Err(OpenError::Locked { .. }));
-    match error {
+        ReplayError::Application(_)
+            if log.is_some_and(|log| !ApplicationIdentity::of_log(&log).is_server()) =>
+        {
+            anyhow!(
+                "{error}. A replay needs the application's state machine, so call \
+                 `quorate::replay::PointInTime` in its Rust program, or `quorate_replay` in C"
+            )
+        }
         ReplayError::NotChosen { asked, chosen, accepted } if asked > accepted => anyhow!(
             "slot {asked} is past the end of this log, whose last committed slot is {chosen}. \
              Find the position with `quorate log inspect`, or try another replica's directory"
@@ -150,10 +138,8 @@ fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
         if applied > chosen { ", with" } else { " of" },
     );
     if accepted > chosen {
-        text += &format!(
-            "; {} accepted, possibly not committed",
-            super::log_command::slot_range(chosen.next(), accepted)
-        );
+        text +=
+            &format!("; {} accepted, possibly not committed", slot_range(chosen.next(), accepted));
     }
 
     text += &match replay.next_command() {

@@ -1,4 +1,4 @@
-//! `quorate log inspect`: lists a log's records with their timestamps, commands and keys, or
+//! `quorate log inspect`: lists a log's records with their timestamps and commands, or
 //! searches it for specific commands.
 //!
 //! This shows what was logged without executing anything, so it needs no memory for the data set
@@ -8,37 +8,38 @@
 //! The listing shows every record, including values that a later leader has replaced. The search
 //! only looks at each slot's current value, because that is what a replay applies.
 
+use super::commands::{Commands, Opaque};
 use super::log_command::{kind, summary, verdict};
-use anyhow::{Context, Result, bail};
-use quorate::Slot;
+use crate::arguments::InspectArgs;
+use crate::point_in_time::format_time;
+use anyhow::{Context, Result};
 use quorate::replay::HistoryStart;
-use quorate_cli::arguments::InspectArgs;
-use quorate_cli::point_in_time::format_time;
+use quorate::{ApplicationIdentity, Slot};
 use quorate_consensus::batch::{CONTROL_SESSION, Part, ResetTime, take_group, take_item};
 use quorate_consensus::{Entry, ValueKind};
 use quorate_pmem_log::{LogReader, RecordSummary, Report};
-use quorate_store::{CommandSummary, OPERATIONS, summarize};
 use std::io::{self, BufWriter, StdoutLock, Write};
 use std::process::ExitCode;
 
 /// Payload bytes per read of the log.
 const READ_BYTES: usize = 4 << 20;
-/// A longer key is cut off.
-const KEY_BYTES_MAX: usize = 1024;
 /// A slot's commit is only recorded in the log along with a later slot. `quorate status` writes a
 /// probe, which provides one.
 const UNCONFIRMED: &str = "  (not known to be committed: run `quorate status`, and look again)";
 
-pub(super) fn run(args: &InspectArgs) -> Result<ExitCode> {
-    let wanted = args.command.iter().map(|name| logged_name(name)).collect::<Result<Vec<_>>>()?;
+pub(super) fn run(args: &InspectArgs, server: &dyn Commands) -> Result<ExitCode> {
     let log = LogReader::open_live(&args.directory)?;
+    let application = ApplicationIdentity::of_log(&log);
+    let commands = if application.is_server() { server } else { &Opaque::of(&application) };
+    let wanted = args.command.iter().map(|name| commands.logged_name(name));
+    let wanted = wanted.collect::<Result<Vec<_>>>()?;
     let start = HistoryStart::of(&log)?;
     let mut out = Output { out: BufWriter::new(io::stdout().lock()), written: Ok(()) };
 
     let (report, matches) = if wanted.is_empty() {
-        (list(&log, start, &mut out)?, 0)
+        (list(&log, start, commands, &mut out)?, 0)
     } else {
-        let matches = find(&log, start, &wanted, &mut out)?;
+        let matches = find(&log, start, commands, &wanted, &mut out)?;
         (log.export(&mut |_, _| {})?, matches)
     };
 
@@ -53,7 +54,13 @@ pub(super) fn run(args: &InspectArgs) -> Result<ExitCode> {
     if !wanted.is_empty() {
         text += match matches {
             0 => "no matching command was found in this log\n",
-            _ => "to undo a command, run: quorate replay DIR --before POSITION --export FILE\n",
+            _ if application.is_server() => {
+                "to undo a command, run: quorate replay DIR --before POSITION --export FILE\n"
+            }
+            _ => {
+                "to undo a command, replay to its position in your program, with \
+                 `quorate::replay::PointInTime` in Rust or `quorate_replay` in C\n"
+            }
         };
     }
     out.write(|out| out.write_all(text.as_bytes()).and_then(|()| out.flush()));
@@ -81,7 +88,12 @@ impl Output {
 }
 
 /// Prints every record, followed by its commands.
-fn list(log: &LogReader, start: Option<HistoryStart>, out: &mut Output) -> Result<Report> {
+fn list(
+    log: &LogReader,
+    start: Option<HistoryStart>,
+    commands: &dyn Commands,
+    out: &mut Output,
+) -> Result<Report> {
     out.write(|out| {
         writeln!(
             out,
@@ -91,7 +103,8 @@ fn list(log: &LogReader, start: Option<HistoryStart>, out: &mut Output) -> Resul
     });
     let mut decoder = Decoder::new(start.unwrap_or_default());
     Ok(log.export(&mut |record, value| {
-        out.write(|out| print_record(out, record, &decoder.decode(record.value_kind, value)));
+        let batch = decoder.decode(record.value_kind, value);
+        out.write(|out| print_record(out, record, &batch, commands));
     })?)
 }
 
@@ -99,10 +112,12 @@ fn list(log: &LogReader, start: Option<HistoryStart>, out: &mut Output) -> Resul
 fn find(
     log: &LogReader,
     start: Option<HistoryStart>,
-    wanted: &[&str],
+    commands: &dyn Commands,
+    wanted: &[String],
     out: &mut Output,
 ) -> Result<u64> {
-    out.write(|out| writeln!(out, "{:<16} {:<24}  db  command", "position", "time"));
+    let column = commands.first_column().map(|name| format!("{name}  ")).unwrap_or_default();
+    out.write(|out| writeln!(out, "{:<16} {:<24}  {column}command", "position", "time"));
     let recovered = log.recovered();
     let replaced_below = log
         .checkpoints()
@@ -121,7 +136,7 @@ fn find(
         for Entry { slot, value, .. } in entries.drain(..) {
             let batch = decoder.decode(Some(value.kind), &value.bytes);
             for (number, command) in (1..).zip(&batch.commands) {
-                let rows = rows(command, |name| wanted.contains(&name));
+                let rows = commands.rows(command, wanted);
                 if rows.is_empty() {
                     continue;
                 }
@@ -141,24 +156,9 @@ fn find(
     Ok(matches)
 }
 
-/// The name under which a command appears in the log. Unknown names are an error, so that a typo
-/// isn't mistaken for "no matches".
-fn logged_name(name: &str) -> Result<&'static str> {
-    let lowercase = name.to_ascii_lowercase().replace(' ', "|");
-    let operation = OPERATIONS.iter().find(|operation| operation.name == lowercase);
-    match (lowercase.as_str(), operation) {
-        ("multi" | "exec", _) => Ok("exec"),
-        ("eval" | "evalsha", _) => Ok("eval"),
-        (_, Some(operation)) => Ok(operation.name),
-        (_, None) => bail!(
-            "`{name}` is not a write command that appears in the log: check the spelling, or try \
-             a name such as FLUSHALL or DEL"
-        ),
-    }
-}
-
 /// Says how far back a replay can go.
-pub(super) fn history_line(start: Option<HistoryStart>) -> String {
+#[must_use]
+pub fn history_line(start: Option<HistoryStart>) -> String {
     let reach = match start {
         None => return "no state can be replayed from this directory".into(),
         Some(HistoryStart { slot: Slot::ZERO, .. }) => "the creation of the cluster".into(),
@@ -168,81 +168,11 @@ pub(super) fn history_line(start: Option<HistoryStart>) -> String {
     format!("the history reaches back to {reach}")
 }
 
-/// Formats a command's name along with any nested commands: `FLUSHALL`, or
-/// `EXEC (SET x2, FLUSHALL)`.
-pub(super) fn command_names(command: &[u8]) -> String {
-    let summaries = summarize(command);
-    let Some((outer, inner)) = summaries.split_first() else { return "an internal command".into() };
-    let (outer, mut names) = (outer.name.to_ascii_uppercase(), Tally::default());
-    inner.iter().for_each(|it| names.add(it.name));
-    if inner.is_empty() { outer } else { format!("{outer} ({names})") }
-}
-
-/// Formats the database, the name and the first key of a command and of each command inside it, if
-/// its name or that of the enclosing command `is_wanted`: `2  DEL "a" and 3 more (in EXEC)`.
-fn rows(command: &[u8], is_wanted: impl Fn(&str) -> bool) -> Vec<String> {
-    let summaries = summarize(command);
-    let Some((outer, inner)) = summaries.split_first() else { return Vec::new() };
-    let row = |it: &CommandSummary<'_>| {
-        let mut row = format!("{:>2}  {}", it.database, it.name.to_ascii_uppercase());
-        if let Some(key) = it.first_key {
-            row += &format!(" {}", quote_key(key));
-        }
-        if it.keys > 1 {
-            row += &format!(" and {} more", it.keys - 1);
-        }
-        row
-    };
-    if inner.is_empty() {
-        return Vec::from_iter(is_wanted(outer.name).then(|| row(outer)));
-    }
-    let wanted = inner.iter().filter(|it| is_wanted(outer.name) || is_wanted(it.name));
-    wanted.map(|it| format!("{} (in {})", row(it), outer.name.to_ascii_uppercase())).collect()
-}
-
-/// Quotes a key so that it cannot forge a line or control the terminal. Printable Unicode stays as
-/// it is, so that `grep` finds it.
-fn quote_key(key: &[u8]) -> String {
-    let mut text = String::from('"');
-    for chunk in key[..key.len().min(KEY_BYTES_MAX)].utf8_chunks() {
-        // Unlike `escape_debug`, this leaves single quotes alone.
-        let quoted = format!("{:?}", chunk.valid());
-        text += &quoted[1..quoted.len() - 1];
-        text += &chunk.invalid().escape_ascii().to_string();
-    }
-    text + if key.len() > KEY_BYTES_MAX { "\"..." } else { "\"" }
-}
-
-/// Command names with their counts, in order of first appearance.
-#[derive(Default)]
-struct Tally(Vec<(&'static str, u64)>);
-
-impl Tally {
-    fn add(&mut self, name: &'static str) {
-        match self.0.iter_mut().find(|(known, _)| *known == name) {
-            Some((_, count)) => *count += 1,
-            None => self.0.push((name, 1)),
-        }
-    }
-}
-
-impl std::fmt::Display for Tally {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (index, (name, count)) in self.0.iter().enumerate() {
-            let separator = if index == 0 { "" } else { ", " };
-            write!(f, "{separator}{}", name.to_ascii_uppercase())?;
-            if *count > 1 {
-                write!(f, " x{count}")?;
-            }
-        }
-        Ok(())
-    }
-}
-
 fn print_record(
     out: &mut dyn Write,
     record: &RecordSummary,
     batch: &RecordCommands,
+    commands: &dyn Commands,
 ) -> io::Result<()> {
     writeln!(
         out,
@@ -257,10 +187,11 @@ fn print_record(
         batch.time(),
         kind(record),
     )?;
+    let column = commands.first_column().map(|name| format!("{name} ")).unwrap_or_default();
     for (number, command) in (1..).zip(&batch.commands) {
         let position = format!("{}.{number}", record.slot);
-        for row in rows(command, |_| true) {
-            writeln!(out, "{position:>39}  db {row}")?;
+        for row in commands.rows(command, &[]) {
+            writeln!(out, "{position:>39}  {column}{row}")?;
         }
     }
     Ok(())
@@ -324,18 +255,5 @@ impl Decoder {
             }
         }
         batch
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_cannot_forge_output() {
-        assert_eq!(quote_key("user:'é' 客户".as_bytes()), "\"user:'é' 客户\"");
-        assert_eq!(quote_key(b"\"\n\x1b[2J\xff\\"), r#""\"\n\u{1b}[2J\xff\\""#);
-        assert_eq!(quote_key("\u{202e}\u{9b}".as_bytes()), r#""\u{202e}\u{9b}""#);
-        assert!(quote_key(&[b'k'; 5_000]).ends_with("k\"..."));
     }
 }

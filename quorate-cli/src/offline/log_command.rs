@@ -1,11 +1,11 @@
 //! `quorate log`: inspects, verifies and exports a log. Only `skip` modifies it.
 
+use super::Commands;
+use crate::arguments::{LogCommand, SkipArgs};
+use crate::output::quantity;
 use anyhow::{Context, Result};
 use quorate::Slot;
 use quorate::repair::Skip;
-use quorate_cli::arguments::{LogCommand, SkipArgs};
-use quorate_cli::output::quantity;
-use quorate_cli::{print, println};
 use quorate_consensus::ValueKind;
 use quorate_pmem_log::{
     Corruption, End, LogReader, RecordSummary, Report, Truncation, export, truncation, verify,
@@ -15,13 +15,13 @@ use std::io::{BufWriter, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Runs the command.
+/// Runs the command. `server` describes the commands in a directory of the Quorate server.
 ///
 /// # Errors
 /// When the directory is not a log, is unreadable, or is in use by a replica.
-pub fn run(command: &LogCommand) -> Result<ExitCode> {
+pub fn run(command: &LogCommand, server: &dyn Commands) -> Result<ExitCode> {
     match command {
-        LogCommand::Inspect(args) => super::inspect::run(args),
+        LogCommand::Inspect(args) => super::inspect::run(args, server),
         LogCommand::Verify(args) => {
             let report = verify(&args.directory)?;
             print!("{}", summary(&report));
@@ -241,7 +241,9 @@ pub(super) fn kind(record: &RecordSummary) -> &'static str {
     record.value_kind.map_or("promise", value_kind_name)
 }
 
-pub(crate) fn value_kind_name(kind: ValueKind) -> &'static str {
+/// The name of a kind of value in listings.
+#[must_use]
+pub fn value_kind_name(kind: ValueKind) -> &'static str {
     match kind {
         ValueKind::Noop => "noop",
         ValueKind::Commands => "commands",
@@ -250,7 +252,8 @@ pub(crate) fn value_kind_name(kind: ValueKind) -> &'static str {
 }
 
 /// Formats an inclusive range of slots.
-pub(super) fn slot_range(first: Slot, last: Slot) -> String {
+#[must_use]
+pub fn slot_range(first: Slot, last: Slot) -> String {
     if first == last { format!("slot {first}") } else { format!("slots {first} to {last}") }
 }
 
