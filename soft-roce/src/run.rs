@@ -7,7 +7,6 @@ use anyhow::{Context, Result, bail};
 use quorate_soft_roce::{Builder, Host, Lab, Pmem, Program, Status, agent, requirements, rxe};
 use serde::{Deserialize, Serialize};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,7 +57,9 @@ pub(crate) fn run(args: &RunArgs) -> Result<ExitCode> {
 /// only waits 5 s for the answer, which is too short to boot a machine.
 fn only_lists_tests(command: &[String]) -> bool {
     let Some((program, arguments)) = command.split_first() else { return false };
-    let is_cargo_test = Path::new(program).parent().is_some_and(|it| it.ends_with("deps"));
+    // Cargo appends a hash to the name of a test binary.
+    let is_hash = |text: &str| text.len() == 16 && text.chars().all(|it| it.is_ascii_hexdigit());
+    let is_cargo_test = program.rsplit_once('-').is_some_and(|(_, suffix)| is_hash(suffix));
     arguments.iter().any(|argument| match argument.as_str() {
         "--list" => is_cargo_test,
         // GoogleTest, Catch2 and doctest.
@@ -406,9 +407,10 @@ mod tests {
     fn test_listings_need_no_machine() {
         let lists =
             |line: &str| only_lists_tests(&Vec::from_iter(line.split(' ').map(String::from)));
-        assert!(lists("target/debug/deps/cluster-1a2b --list --format terse"));
+        assert!(lists("out/cluster-5ad565542eb6a121 --list --format terse"));
         assert!(lists("build/tests --gtest_list_tests"));
-        assert!(!lists("target/debug/deps/cluster-1a2b list"));
+        assert!(!lists("out/cluster-5ad565542eb6a121 list"));
+        assert!(!lists("redis-cli --list"));
         assert!(!lists("ibv_devinfo --list"));
     }
 }

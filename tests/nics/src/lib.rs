@@ -37,11 +37,9 @@ impl Nics {
     /// Fails if the directory is not writable or the C library has not been built. `cargo test`
     /// builds it along with this crate.
     pub fn new(directory: &Path) -> io::Result<Self> {
-        let program = std::env::current_exe()?;
-        // Cargo builds dependencies into the same directory as the test binary.
-        let built = program.with_file_name("libquorate_nics.so");
+        let built = c_library()?;
         for name in ["libibverbs.so.1", "librdmacm.so.1"] {
-            std::os::unix::fs::symlink(built.canonicalize()?, directory.join(name))?;
+            std::os::unix::fs::symlink(&built, directory.join(name))?;
         }
 
         let controls = Controls::open(directory)?;
@@ -75,4 +73,24 @@ impl Nics {
     pub fn direction(&self, from: usize, to: usize) -> &Direction {
         self.controls.direction(from, to)
     }
+}
+
+/// Finds the C library, because Cargo does not tell a test where a dependency's `cdylib` is.
+///
+/// Every build of a package is in `build/PACKAGE/HASH/out`. Cargo has just brought the one for this
+/// test up to date, so the newest one is from the same source.
+fn c_library() -> io::Result<PathBuf> {
+    let program = std::env::current_exe()?;
+    let packages = program.ancestors().nth(4).ok_or(io::ErrorKind::NotFound)?;
+
+    let mut builds = Vec::new();
+    for entry in std::fs::read_dir(packages.join("quorate-nics"))? {
+        let library = entry?.path().join("out/libquorate_nics.so");
+        // `cargo check` leaves directories without a library.
+        if library.exists() {
+            builds.push((library.metadata()?.modified()?, library));
+        }
+    }
+    let (_, newest) = builds.into_iter().max().ok_or(io::ErrorKind::NotFound)?;
+    Ok(newest)
 }
