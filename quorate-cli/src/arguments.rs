@@ -1,13 +1,9 @@
 //! Command-line arguments. The doc comments in this file are the `--help` text.
 
-use crate::config::location::{self, CONFIG_VARIABLE, PACKAGED_CONFIG};
-use crate::config::{Config, Followers, TimerConfig, TransportKind};
-use crate::local::cluster_directory::ClusterDirectory;
-use crate::local::manifest::{self, Manifest};
-use crate::local::selection;
+use crate::config::location::CONFIG_VARIABLE;
+use crate::config::{Followers, TimerConfig, TransportKind};
 use crate::point_in_time;
 use crate::setup::{CA_DAYS, Host, Name};
-use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use quorate::replay::Target;
@@ -287,11 +283,12 @@ pub enum ConfigCommand {
 /// Options that select the cluster to connect to.
 #[derive(Debug, Default, Args)]
 pub struct ClusterAddressArgs {
-    /// Client addresses of replicas, comma separated.
+    /// Addresses of replicas, comma separated: admin addresses if there is an admin secret,
+    /// otherwise the server's client addresses.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',',
           conflicts_with_all = ["config", "dir"])]
     pub addr: Vec<String>,
-    /// Connect to the members listed in this configuration file, using its CA and login [default:
+    /// Connect to the members listed in this configuration file, using its credentials [default:
     /// `QUORATE_CONFIG` if set, otherwise /etc/quorate/replica.toml].
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     pub config: Option<PathBuf>,
@@ -299,6 +296,26 @@ pub struct ClusterAddressArgs {
     /// `quorate cluster`].
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
+    /// File with the secret of the replicas' admin ports [default: the one in the configuration
+    /// file].
+    #[arg(long, value_name = "FILE", env = ADMIN_SECRET_VARIABLE)]
+    pub admin_secret_file: Option<PathBuf>,
+}
+
+/// The environment variable that stands in for `--admin-secret-file`.
+pub const ADMIN_SECRET_VARIABLE: &str = "QUORATE_ADMIN_SECRET_FILE";
+
+/// Options that supply the credentials for a command that is given its addresses.
+#[derive(Debug, Default, Args)]
+pub struct CredentialArgs {
+    /// Use the credentials in this configuration file [default: `QUORATE_CONFIG` if set, otherwise
+    /// /etc/quorate/replica.toml, but only if that file lists the address].
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// File with the secret of the replicas' admin ports [default: the one in the configuration
+    /// file].
+    #[arg(long, value_name = "FILE", env = ADMIN_SECRET_VARIABLE)]
+    pub admin_secret_file: Option<PathBuf>,
 }
 
 impl ClusterAddressArgs {
@@ -307,60 +324,6 @@ impl ClusterAddressArgs {
     pub fn is_empty(&self) -> bool {
         self.addr.is_empty() && self.config.is_none() && self.dir.is_none()
     }
-
-    /// Like [`Self::addresses`], but prefers the `positional` addresses if there are any.
-    pub(crate) fn addresses_or(&self, positional: &[String]) -> Result<Vec<String>> {
-        if positional.is_empty() { self.addresses() } else { Ok(positional.to_vec()) }
-    }
-
-    /// The client addresses of the cluster's replicas.
-    ///
-    /// # Errors
-    /// When the configuration cannot be read, or there is no cluster in the directory.
-    pub fn addresses(&self) -> Result<Vec<String>> {
-        if !self.addr.is_empty() {
-            return Ok(self.addr.clone());
-        }
-        // We read the variable ourselves, because clap would treat it like `--config` and report a
-        // conflict with `--addr` and `--dir`.
-        let default = || if self.is_empty() { default_config() } else { None };
-        if let Some(path) = &self.config.clone().or_else(default) {
-            selection::select_owner_of(path);
-            return Ok(Config::read_members(path)?
-                .into_iter()
-                .map(|member| member.client)
-                .collect());
-        }
-
-        let directory = manifest::directory(self.dir.as_deref())?;
-        let manifest = Manifest::read(&directory)?.with_context(|| {
-            format!(
-                "there is no cluster in {}: pass a replica's address with --addr HOST:PORT, a \
-                 configuration file with --config, or another directory with --dir",
-                directory.display()
-            )
-        })?;
-        selection::select(&directory, &manifest);
-        Ok(manifest.client_addresses())
-    }
-}
-
-/// The configuration file to use when no cluster is specified. `None` selects the local cluster.
-fn default_config() -> Option<PathBuf> {
-    location::from_environment().or_else(|| {
-        let local = manifest::directory(None).ok();
-        let prefers_packaged = match std::fs::metadata(PACKAGED_CONFIG) {
-            // A running `quorate cluster` takes precedence, even if the package is installed.
-            Ok(_) => !local.is_some_and(|path| ClusterDirectory::is_in_use(&path)),
-            // If this user has no local cluster, pick the unreadable file so that they see the
-            // permission error.
-            Err(error) => {
-                error.kind() == std::io::ErrorKind::PermissionDenied
-                    && !local.is_some_and(|path| path.exists())
-            }
-        };
-        prefers_packaged.then(|| PACKAGED_CONFIG.into())
-    })
 }
 
 /// `quorate init`
@@ -448,23 +411,30 @@ pub struct ActivateArgs {
 /// `quorate rebuild`
 #[derive(Debug, Args)]
 pub struct RebuildArgs {
-    /// Client address of the replica.
+    /// Admin address of the replica, or the server's client address.
     #[arg(value_name = "HOST:PORT")]
     pub addr: String,
     /// Stop waiting after N seconds. The rebuild continues in the background.
     #[arg(long, value_name = "N", default_value_t = 600)]
     pub timeout: u64,
+    /// The credentials.
+    #[command(flatten)]
+    pub credentials: CredentialArgs,
 }
 
 /// `quorate checkpoint`
 #[derive(Debug, Args)]
 pub struct CheckpointArgs {
-    /// Client addresses of the replicas that should take a checkpoint, comma separated.
+    /// Admin addresses of the replicas that should take a checkpoint, or the server's client
+    /// addresses, comma separated.
     #[arg(required = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub addr: Vec<String>,
     /// Stop waiting after this many seconds. The checkpoint continues in the background.
     #[arg(long, default_value_t = 600, value_name = "SECONDS")]
     pub timeout: u64,
+    /// The credentials.
+    #[command(flatten)]
+    pub credentials: CredentialArgs,
 }
 
 /// `quorate backup`

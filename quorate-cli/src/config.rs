@@ -490,17 +490,6 @@ const MEMORY_BYTES_MIN: u64 = 16 << 20;
 const EXECUTION_GRACE: Duration = Duration::from_secs(180);
 
 impl Config {
-    /// Reads the members from a file, for a command that will connect to them. Later requests use
-    /// the credentials from this file.
-    ///
-    /// # Errors
-    /// As [`Config::read`].
-    pub fn read_members(path: &Path) -> Result<Vec<MemberConfig>> {
-        let config = Self::read(path)?;
-        crate::admin::credentials::select(&config);
-        Ok(config.members)
-    }
-
     /// Reads and checks a file. Relative paths in it are resolved against its directory.
     ///
     /// # Errors

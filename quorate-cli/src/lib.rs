@@ -6,7 +6,7 @@
 //! | [`arguments`], [`config`] | the command line and the configuration file |
 //! | [`local`] | `quorate cluster`: runs a cluster of processes on this host |
 //! | [`setup`] | `quorate setup`: generates configuration files and credentials |
-//! | [`admin`] | commands that administer a running cluster |
+//! | [`admin`], [`backup`] | commands that administer a running cluster |
 //! | [`offline`] | commands that work on a data directory |
 //! | [`hint`] | hints on how to fix errors |
 //! | [`doctor`] | `quorate doctor`: checks what this host supports |
@@ -25,6 +25,8 @@ pub mod output;
 
 pub mod admin;
 pub mod arguments;
+pub mod backup;
+pub mod backup_file;
 pub mod bench;
 pub mod command_docs;
 pub mod config;
@@ -34,6 +36,7 @@ pub mod local;
 pub mod logging;
 pub mod offline;
 pub mod point_in_time;
+pub mod progress;
 pub mod setup;
 pub mod shell;
 mod versioned;

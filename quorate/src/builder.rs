@@ -50,6 +50,8 @@ pub struct Builder {
     pub(crate) guard: crate::remote::Guard,
     #[cfg(feature = "client")]
     pub(crate) monitoring: Option<String>,
+    #[cfg(feature = "client")]
+    pub(crate) admin: crate::admin::port::AdminOptions,
     pub(crate) is_network_trusted: bool,
     #[cfg(feature = "rdma")]
     is_fabric_trusted: bool,
@@ -121,6 +123,8 @@ pub struct Replica {
     /// Dropped first, so that its clients are disconnected before the replica stops.
     #[cfg(feature = "client")]
     listener: Option<crate::remote::Listener>,
+    #[cfg(feature = "client")]
+    pub(crate) admin_port: Option<crate::admin::port::AdminPort>,
     runner: Runner,
     #[cfg(feature = "client")]
     pub(crate) monitoring: Option<MonitoringPort>,
@@ -154,6 +158,8 @@ impl Replica {
             guard: crate::remote::Guard::default(),
             #[cfg(feature = "client")]
             monitoring: None,
+            #[cfg(feature = "client")]
+            admin: crate::admin::port::AdminOptions::default(),
             is_network_trusted: false,
             #[cfg(feature = "rdma")]
             is_fabric_trusted: false,
@@ -517,6 +523,8 @@ impl Builder {
         #[cfg(feature = "tls")]
         let certificates = crate::tls::Monitor::new(&self);
         let transport = self.take_transport()?;
+        #[cfg(feature = "client")]
+        let admin_port = self.bind_admin_port()?;
         let log_options = self.log_options()?;
         let medium = open_medium(log_options.medium, &log_options.directory)?;
         quorate_replica::check_directory(&medium, &options, &machine)?;
@@ -538,6 +546,8 @@ impl Builder {
         if let Some(port) = &monitoring {
             port.attach(node.handle());
         }
+        #[cfg(feature = "client")]
+        let admin_port = admin_port.map(|port| port.serve(node.handle())).transpose()?;
         let front_end = self.front_end.map(Mutex::into_inner);
         #[cfg(feature = "client")]
         let front_end = front_end.or_else(|| listener.as_ref()?.front_end());
@@ -547,6 +557,8 @@ impl Builder {
         Ok(Replica {
             #[cfg(feature = "client")]
             listener,
+            #[cfg(feature = "client")]
+            admin_port,
             runner,
             #[cfg(feature = "client")]
             monitoring,

@@ -30,6 +30,13 @@ impl Template {
                  each shard's `Handle::health` and `Handle::metrics`",
             ));
         }
+        if builder.admin.port.is_some() {
+            return Err(OptionError::new(
+                "admin",
+                "shards do not support an admin port: remove the call to `admin`, and pass \
+                 requests for a shard to `quorate::admin::execute`",
+            ));
+        }
         if builder.options.is_none() {
             builder.adjustments.0.insert(0, Box::new(defaults));
         }

@@ -128,6 +128,9 @@
 //!
 //! # Operating a cluster
 //!
+//! [`Builder::admin`] opens a port for the `quorate` command, which creates the cluster, shows its
+//! status, changes its members and takes backups. A program can do all of that too.
+//!
 //! Create the cluster once, with [`Handle::init`]. You can change its members while it is running,
 //! starting with [`Handle::add_member`]. Take backups with [`Handle::backup`], and restore them
 //! with [`Builder::restore`]. To ship a release with new commands, declare its
@@ -150,6 +153,8 @@
 // On docs.rs, show which feature each item requires.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+#[cfg(feature = "client")]
+pub mod admin;
 pub mod backup;
 mod builder;
 #[cfg(feature = "tokio")]

@@ -54,6 +54,14 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
+    /// The admin port could not be opened.
+    #[error("cannot listen for admin requests at {address}: {source}{}", listen_advice(.source))]
+    AdminPort {
+        /// The address that was passed to [`Builder::admin`](crate::Builder::admin).
+        address: String,
+        /// The cause.
+        source: io::Error,
+    },
     /// A file other than the log could not be used, such as a shard's member list or the shared
     /// memory file.
     #[error("{}: {source}", path.display())]

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod addresses;
+mod admin;
 mod applications;
 mod client;
 mod client_cluster;

@@ -3,7 +3,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`node`] | `quorate serve`: runs one replica with its Redis front end and metrics |
-//! | [`backup`] | the client and server sides of `quorate backup` |
+//! | [`backup`] | key counts and RDB files for `quorate backup` |
 //! | [`mod@bench`] | the process that `quorate bench` runs on each host |
 //! | [`offline`] | commands that work directly on a replica's data directory |
 //!
@@ -28,7 +28,6 @@ pub mod backup;
 pub mod bench;
 pub mod node;
 pub mod offline;
-mod progress;
 
 /// The argument that a replica passes to this binary to start a script worker process. It is not a
 /// public subcommand.

@@ -17,6 +17,7 @@ mod process_fabric;
 mod process_formats;
 mod process_init;
 mod process_kill;
+mod process_library;
 mod process_limits;
 mod process_linearizability;
 mod process_local_files;

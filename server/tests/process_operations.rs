@@ -393,7 +393,7 @@ fn new_member_cannot_take_the_peer_address_of_a_running_one() {
         let peer = format!("127.0.0.1:{}", cluster.base_port + 100 + node);
         // The leader only knows that a member is running once they are connected.
         wait("all connections", process::PATIENCE, || {
-            let polls = admin::poll_members(std::slice::from_ref(&address));
+            let polls = admin::Cluster::at(std::slice::from_ref(&address)).poll_members();
             admin::leader(&polls)?.1.peers.iter().all(|it| it.link.control_up).then_some(())
         });
         let output = quorate(&["member", "add", "5", &peer, "--addr", &address, timeout]);

@@ -144,8 +144,11 @@ fn without_problems(cluster: &Cluster) -> String {
 
 /// The output of the command for these replicas.
 fn output_for(replicas: &[Status]) -> String {
-    let poll =
-        |one: &Status| Poll { address: one.node.to_string(), status: Ok(one.clone().into()) };
+    let poll = |one: &Status| Poll {
+        address: one.node.to_string(),
+        status: Ok(one.clone().into()),
+        access: Default::default(),
+    };
     status::text(&replicas.iter().map(poll).collect::<Vec<_>>())
 }
 

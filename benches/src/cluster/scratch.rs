@@ -99,7 +99,8 @@ impl Scratch {
 }
 
 fn leader(manifest: &Manifest) -> Option<String> {
-    admin::leader(&admin::poll(&manifest.client_addresses())).map(|(address, _)| address.into())
+    admin::leader(&admin::Cluster::at(&manifest.client_addresses()).poll())
+        .map(|(address, _)| address.into())
 }
 
 /// Builds a replica's configuration. Defaults are left out, because they depend on the binary given

@@ -29,6 +29,8 @@ pub struct Change {
 ///
 /// If an address has an empty `peer` or `client`, the value from the current configuration is kept.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum MemberChange {
     /// Adds the replica as a learner, which receives the log without voting. A replica that is
     /// already a voter stays one.

@@ -1,28 +1,35 @@
 //! `quorate activate`: finishes a rolling upgrade by activating an application version.
 
-use crate::admin::{self, AdminError};
+use crate::admin::{self, AdminError, Cluster};
 use crate::arguments::ActivateArgs;
 use anyhow::{Context, Result, bail};
+use quorate::admin::{Error, Request};
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// How long a replica tries to activate a version before it replies.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the command.
 ///
 /// # Errors
 /// When there is no leader, or a member does not support the version.
 pub fn run(args: &ActivateArgs) -> Result<ExitCode> {
-    let polls = admin::poll_members(&args.cluster.addresses()?);
-    let leader = admin::transfer::leader(&polls);
-    let (address, _) = leader.with_context(|| admin::missing_leader(&polls))?;
+    let cluster = Cluster::select(&args.cluster, &[])?;
+    let polls = cluster.poll_members();
+    let (address, _) = admin::coordinator(&polls).with_context(|| admin::missing_leader(&polls))?;
 
     let version = args.version;
-    match admin::activate(&address, version) {
-        Ok(()) => println!("application version {version} is active"),
-        Err(AdminError::Declined(reason)) => bail!("{reason}"),
-        Err(error @ (AdminError::Reply(_) | AdminError::Io(_))) => bail!(
+    match cluster.access.request(address, &Request::Activate { version }, TIMEOUT) {
+        Ok(_) => println!("application version {version} is active"),
+        Err(AdminError::Failed(Error::Rejected(reason))) => bail!("{reason}"),
+        Err(error) if error.is_rejection() => {
+            return Err(admin::request_failed(&cluster, address, &error));
+        }
+        Err(error) => bail!(
             "version {version} may or may not have been activated ({error}); run this command \
              again before you roll back any replica"
         ),
-        Err(error) => return Err(admin::request_failed(&address, &error)),
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,77 +1,58 @@
 //! `quorate checkpoint`: takes a checkpoint on demand.
 
-use crate::admin::{self, AdminError};
+use crate::admin::access::unexpected;
+use crate::admin::{self, AdminError, Cluster};
 use crate::arguments::CheckpointArgs;
 use anyhow::{Result, bail};
-use quorate::status::Status;
+use quorate::admin::{Error, Reply, Request};
+use quorate::backup::CheckpointTaken;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use std::time::Duration;
 
 /// Runs the command.
 ///
 /// # Errors
 /// See [`take`].
 pub fn run(args: &CheckpointArgs) -> Result<ExitCode> {
-    let statuses = take(&args.addr, Duration::from_secs(args.timeout))?;
-    for (address, status) in args.addr.iter().zip(statuses) {
-        let slot = status.checkpoints.newest_slot;
-        let bytes = status.checkpoints.newest_bytes;
-        println!("{address}: slot {slot}, {bytes} bytes");
+    let cluster = Cluster::with_credentials(&args.addr, &args.credentials)?;
+    let checkpoints = take(&cluster, Duration::from_secs(args.timeout))?;
+    for (address, taken) in args.addr.iter().zip(checkpoints) {
+        println!("{address}: slot {}, {} bytes", taken.slot, taken.bytes);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Asks each replica to take a checkpoint, and waits until all of them have finished. Returns their
-/// statuses.
+/// Has the replicas at all of the cluster's addresses take a checkpoint, concurrently.
 ///
 /// # Errors
 /// When a replica is unreachable, does not support checkpoints, or fails to write one in time.
-pub fn take(addresses: &[String], timeout: Duration) -> Result<Vec<Status>> {
-    let mut before = Vec::new();
-    for address in addresses {
-        let status = request(address, admin::required_status)?;
-        if !status.checkpoints.supported {
-            bail!(
-                "the replica at {address} runs a state machine that does not support checkpoints. \
-                 `quorate serve` always supports them, so check the address, and report a bug if \
-                 it is correct"
-            );
-        }
-        request(address, admin::begin_checkpoint)?;
-        before.push(status);
+pub fn take(cluster: &Cluster, timeout: Duration) -> Result<Vec<CheckpointTaken>> {
+    // A frozen replica would otherwise only show at the end of the long timeout.
+    for address in &cluster.addresses {
+        let status = cluster.access.required_status(address);
+        status.map_err(|error| admin::request_failed(cluster, address, &error))?;
     }
-
-    let deadline = Instant::now() + timeout;
-    addresses.iter().zip(&before).map(|(address, before)| wait(address, before, deadline)).collect()
+    std::thread::scope(|scope| {
+        let start = |address| scope.spawn(move || take_one(cluster, address, timeout));
+        let threads: Vec<_> = cluster.addresses.iter().map(String::as_str).map(start).collect();
+        threads.into_iter().map(|thread| thread.join().expect("a request does not panic")).collect()
+    })
 }
 
-/// Waits for a checkpoint that covers all slots applied at the time of the request.
-fn wait(address: &str, before: &Status, deadline: Instant) -> Result<Status> {
-    loop {
-        let status = request(address, admin::required_status)?;
-        let checkpoints = &status.checkpoints;
-        if checkpoints.newest_slot >= before.applied_slot {
-            return Ok(status.into());
-        }
-        if checkpoints.failed > before.checkpoints.failed {
-            bail!(
-                "the checkpoint failed on {address}: {}. Check that replica's disk and log \
-                 output, then run this command again",
-                checkpoints.error
-            );
-        }
-        if Instant::now() >= deadline {
-            bail!(
-                "timed out waiting for the checkpoint on {address}. It continues in the \
-                 background; use --timeout to wait longer"
-            );
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-}
-
-fn request<T>(address: &str, send: impl FnOnce(&str) -> Result<T, AdminError>) -> Result<T> {
-    send(address).map_err(|error| admin::request_failed(address, &error))
+fn take_one(cluster: &Cluster, address: &str, timeout: Duration) -> Result<CheckpointTaken> {
+    let error = match cluster.access.request(address, &Request::Checkpoint, timeout) {
+        Ok(Reply::Checkpoint(taken)) => return Ok(taken),
+        Ok(other) => unexpected(&other),
+        Err(AdminError::Failed(Error::InProgress(_))) => bail!(
+            "timed out waiting for the checkpoint on {address}. It continues in the background; \
+             use --timeout to wait longer"
+        ),
+        Err(AdminError::Failed(error)) => bail!(
+            "the checkpoint failed on {address}: {}. Check that replica's disk and log output, \
+             then run this command again",
+            error.to_string().trim_start_matches("the checkpoint failed: ")
+        ),
+        Err(error) => error,
+    };
+    Err(admin::request_failed(cluster, address, &error))
 }

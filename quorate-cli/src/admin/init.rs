@@ -1,11 +1,12 @@
 //! `quorate init`: creates a new cluster from running replicas.
 
+use crate::admin::access::unexpected;
 use crate::admin::status::{Report, link_errors};
-use crate::admin::{self, AdminError, Poll, REPLY_TIMEOUT, code};
+use crate::admin::{self, AdminError, Cluster, Poll};
 use crate::arguments::InitArgs;
 use anyhow::{Result, bail};
+use quorate::admin::{Error, Reply, Request};
 use quorate::status::{Problem, Status};
-pub use quorate_resp::Grace;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -14,7 +15,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long we wait before saying what for. Replicas that have just started need a moment anyway.
 const EXPLANATION_DELAY: Duration = Duration::from_secs(2);
 
-/// The reply to `QUORATE INIT`.
+/// How long a replica works on one request, in addition to its grace period. It is short so that we
+/// can say what it is waiting for.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Whether a replica first waits to see if members of an existing cluster contact it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Grace {
+    /// Wait for a grace period before creating the cluster.
+    Wait,
+    /// Don't wait. This is meant for replicas with a newly generated secret, which no existing
+    /// cluster can reach.
+    Skip,
+}
+
+/// The outcome of one attempt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum InitReply {
     /// The request created the cluster with this ID.
@@ -25,19 +40,24 @@ pub enum InitReply {
     TryAgain(String),
 }
 
-/// Asks the replica at `address` to create its cluster.
+/// Asks the replica at `address` to create its cluster, with the credentials of [`Cluster::at`].
 ///
 /// # Errors
 /// [`AdminError`].
 pub fn request(address: &str, grace: Grace) -> Result<InitReply, AdminError> {
-    let mut words = vec!["QUORATE", "INIT"];
-    words.extend((grace == Grace::Skip).then_some("NOWAIT"));
-    let line = admin::read_line(&mut admin::request(address, &words, REPLY_TIMEOUT)?)?;
-    match line.trim_start_matches(['+', '-']).split_once(' ') {
-        Some((code::CREATED, cluster)) => Ok(InitReply::Created(cluster.into())),
-        Some((code::EXISTS, cluster)) => Ok(InitReply::Exists(cluster.into())),
-        Some((code::TRY_AGAIN, reason)) => Ok(InitReply::TryAgain(reason.into())),
-        _ => Err(AdminError::Reply(line)),
+    send(&Cluster::at(&[address]), address, grace)
+}
+
+fn send(cluster: &Cluster, address: &str, grace: Grace) -> Result<InitReply, AdminError> {
+    let request = Request::Init { skip_grace: grace == Grace::Skip };
+    match cluster.access.request(address, &request, ATTEMPT_TIMEOUT) {
+        Ok(Reply::Initialized { cluster, is_new }) => {
+            let reply = if is_new { InitReply::Created } else { InitReply::Exists };
+            Ok(reply(format!("{cluster:016x}")))
+        }
+        Ok(other) => Err(unexpected(&other)),
+        Err(AdminError::Failed(Error::TryAgain(reason))) => Ok(InitReply::TryAgain(reason)),
+        Err(error) => Err(error),
     }
 }
 
@@ -46,17 +66,17 @@ pub fn request(address: &str, grace: Grace) -> Result<InitReply, AdminError> {
 /// # Errors
 /// When a replica rejects the request, or there is no cluster after the timeout.
 pub fn run(args: &InitArgs) -> Result<ExitCode> {
-    let addresses = args.cluster.addresses()?;
+    let replicas = Cluster::select(&args.cluster, &[])?;
     let deadline = Instant::now() + Duration::from_secs(args.timeout);
     let mut explain_at = Some(Instant::now() + EXPLANATION_DELAY);
     loop {
-        match attempt(&addresses)? {
+        match attempt(&replicas)? {
             InitReply::Created(cluster) => println!("created cluster {cluster}"),
             InitReply::Exists(cluster) => {
                 println!("cluster {cluster} already exists; nothing was changed")
             }
             InitReply::TryAgain(reason) if Instant::now() >= deadline => {
-                let links = link_errors(&admin::poll(&addresses));
+                let links = link_errors(&replicas.poll());
                 let links: String = links.iter().flat_map(|error| ["\n! ", error]).collect();
                 bail!("timed out (see --timeout): {reason}{links}");
             }
@@ -68,16 +88,16 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
                 continue;
             }
         }
-        return Ok(await_health(&addresses, deadline));
+        return Ok(await_health(&replicas, deadline));
     }
 }
 
 /// Waits until every voter has the data, which after a restore includes copying the backup. A
 /// script that runs `quorate init` can then rely on the cluster surviving the loss of a replica.
-fn await_health(addresses: &[String], deadline: Instant) -> ExitCode {
+fn await_health(replicas: &Cluster, deadline: Instant) -> ExitCode {
     let mut has_explained = false;
     loop {
-        let mut polls = admin::poll(addresses);
+        let mut polls = replicas.poll();
         admin::add_verdicts(&mut polls);
         // Each voter's verdict covers all voters, including those that this command cannot reach.
         let voters = polls.iter().filter(|poll| poll.reachable().is_some_and(|it| it.votes));
@@ -110,8 +130,8 @@ fn needs_operator(status: &Status) -> bool {
 /// Sends the init request to the first replica that responds. If any replica already belongs to a
 /// cluster we send nothing, because the first replica may be unable to reach that one and would not
 /// know.
-fn attempt(addresses: &[String]) -> Result<InitReply> {
-    let polls = admin::poll(addresses);
+fn attempt(replicas: &Cluster) -> Result<InitReply> {
+    let polls = replicas.poll();
     if let Some(cluster) = polls.iter().filter_map(Poll::reachable).find_map(|it| it.cluster) {
         return Ok(InitReply::Exists(format!("{cluster:016x}")));
     }
@@ -126,8 +146,8 @@ fn attempt(addresses: &[String]) -> Result<InitReply> {
     // short, it would create a cluster without the other replicas.
     let listed = status.peers.len() + 1;
     // Two addresses may belong to the same replica.
-    let replicas = polls.iter().map(|poll| poll.reachable().map(|it| it.node).ok_or(&poll.address));
-    let expected = replicas.collect::<BTreeSet<_>>().len();
+    let distinct = polls.iter().map(|poll| poll.reachable().map(|it| it.node).ok_or(&poll.address));
+    let expected = distinct.collect::<BTreeSet<_>>().len();
     if listed < expected {
         // Retry instead of failing, because a replica that is still starting reports no peers.
         return Ok(InitReply::TryAgain(format!(
@@ -136,7 +156,7 @@ fn attempt(addresses: &[String]) -> Result<InitReply> {
              tables on every replica and restart them"
         )));
     }
-    match request(address, Grace::Wait) {
+    match send(replicas, address, Grace::Wait) {
         Ok(reply) => Ok(reply),
         Err(error @ (AdminError::Io(_) | AdminError::NoReply(_))) => {
             Ok(InitReply::TryAgain(format!("{address}: {error}")))

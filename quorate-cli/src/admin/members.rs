@@ -1,25 +1,26 @@
 //! `quorate member`: lists and changes the members of a cluster.
 //!
-//! The library carries out each change ([`quorate::Handle::change_member`]) inside the leader's
+//! The library carries out each change ([`quorate::Handle::change_member`]) inside a replica's
 //! process. The commands here just retry their request until the change is complete and print what
 //! they are waiting for, so it is always safe to rerun one after an interruption.
 
-pub mod request;
-
-use crate::admin::{self, ChangeReply};
+use crate::admin::access::unexpected;
+use crate::admin::{self, AdminError, Cluster};
 use crate::arguments::{MemberArgs, MemberCommand};
 use crate::config::{Config, MemberConfig};
-use crate::local::selection;
 use anyhow::{Result, bail};
 use quorate::NodeId;
+use quorate::admin::{Error, Reply, Request};
 use quorate::members::{Address, Configuration, Member, MemberChange, ReconfigurationError};
-use quorate::status::{PeerStatus, Status};
+use quorate::status::{PeerStatus, RoleName, Status};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// Interval between polls of the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a replica works on one request. Between two of them, we report on the progress.
+const CHANGE_TIME_MAX: Duration = Duration::from_secs(4);
 /// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A learner that lags by at most this many slots counts as caught up. The leader allows twice as
@@ -36,7 +37,7 @@ const SILENCE_MAX_MS: u64 = 2_000;
 /// If the change is rejected or times out. The message says what to do.
 pub fn run(command: &MemberCommand) -> Result<ExitCode> {
     match command {
-        MemberCommand::List(cluster) => return list(&cluster.addresses()?),
+        MemberCommand::List(cluster) => return list(&Cluster::select(cluster, &[])?),
         MemberCommand::Add { node, peer, client, args } => {
             let mut cluster = Client::new(args)?;
             let new = address(*node, Some(peer), client.as_ref());
@@ -207,6 +208,8 @@ fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
         Some(lag) => {
             Some(format!("replica {node} is {} slots behind", slots_behind(leader, peer, lag)))
         }
+        // Only the leader knows the lag, and it checks that before any promotion.
+        None if leader.role != RoleName::Leader => None,
         None => Some(format!("the leader is not replicating to replica {node} yet")),
     })
 }
@@ -220,21 +223,21 @@ fn slots_behind(leader: &Status, peer: &PeerStatus, lag: u64) -> u64 {
 
 /// A cluster whose members are being changed.
 struct Client {
-    /// Client addresses. We add every address that a replica reports.
-    addresses: Vec<String>,
+    /// We add every address that a replica reports.
+    cluster: Cluster,
     deadline: Instant,
     last_progress: Instant,
 }
 
 impl Client {
     fn new(args: &MemberArgs) -> Result<Self> {
-        Ok(Self::at(args.cluster.addresses()?, args))
+        Ok(Self::at(Cluster::select(&args.cluster, &[])?, args))
     }
 
-    fn at(addresses: Vec<String>, args: &MemberArgs) -> Self {
+    fn at(cluster: Cluster, args: &MemberArgs) -> Self {
         let now = Instant::now();
         let deadline = now + Duration::from_secs(args.timeout);
-        Self { addresses, deadline, last_progress: now }
+        Self { cluster, deadline, last_progress: now }
     }
 
     /// Pauses between two polls.
@@ -255,24 +258,30 @@ impl Client {
         Ok(())
     }
 
-    /// Waits for a leader. Returns its client address, its status and its configuration.
+    /// Waits for a leader. Returns the address, the status and the configuration of the
+    /// [replica to ask](admin::coordinator).
     fn leader(&mut self) -> Result<(String, Status, Configuration)> {
         loop {
-            let polls = admin::poll(&self.addresses);
+            let polls = self.cluster.poll();
+            let known = self.cluster.addresses.len();
             admin::check_cluster(&polls)?;
             for status in polls.iter().filter_map(admin::Poll::reachable) {
                 self.learn_addresses(status);
             }
 
-            let leader = admin::leader(&polls).and_then(|(address, status)| {
+            if admin::leader(&polls).is_none() && self.cluster.addresses.len() > known {
+                continue;
+            }
+
+            let leader = admin::coordinator(&polls).and_then(|(address, status)| {
                 let members = status.configuration.clone()?;
                 Some((address.to_owned(), status.clone(), members))
             });
             if let Some(leader) = leader {
                 return Ok(leader);
             }
-            for admin::Poll { address, status } in &polls {
-                if let Err(error @ admin::AdminError::NoPermission(_)) = status {
+            for admin::Poll { address, status, .. } in &polls {
+                if let Err(error @ (AdminError::NoPermission(_) | AdminError::Secret(_))) = status {
                     bail!("{address}: {error}");
                 }
             }
@@ -284,9 +293,9 @@ impl Client {
     }
 
     fn learn_addresses(&mut self, status: &Status) {
-        for (_, client) in status.client_addresses() {
-            if !self.addresses.contains(client) {
-                self.addresses.push(client.clone());
+        for (_, address) in self.cluster.access.member_addresses(status) {
+            if !self.cluster.addresses.contains(address) {
+                self.cluster.addresses.push(address.clone());
             }
         }
     }
@@ -349,18 +358,21 @@ impl Client {
                 _ => {}
             }
 
-            let (is_unchanged, reason) = match admin::change_member(&address, goal) {
+            let request = Request::ChangeMember(goal.clone());
+            let reply = self.cluster.access.request(&address, &request, CHANGE_TIME_MAX);
+            let (is_unchanged, reason) = match reply {
                 // A leader that removes itself replies before its successor has finalized the
                 // change.
-                Ok(ChangeReply::Reached(id)) => return self.finalized(id),
-                Ok(ChangeReply::Rejected(reason)) => {
+                Ok(Reply::Configuration(id)) => return self.finalized(id),
+                Err(AdminError::Failed(Error::Rejected(reason))) => {
                     bail!("the leader rejected the change: {reason}")
                 }
-                Ok(ChangeReply::TryAgain(reason)) => (false, reason),
-                Ok(ChangeReply::Unchanged) => {
+                Err(AdminError::Failed(error)) => (false, error.to_string()),
+                Ok(Reply::Unchanged) => {
                     (true, "the leader reports that there is nothing to change".into())
                 }
-                Err(error @ admin::AdminError::NoPermission(_)) => bail!("{address}: {error}"),
+                Ok(other) => bail!("{address}: {}", unexpected(&other)),
+                Err(error @ AdminError::NoPermission(_)) => bail!("{address}: {error}"),
                 Err(error) => (false, format!("the request to {address} failed: {error}")),
             };
 
@@ -380,13 +392,19 @@ impl Client {
 /// member at a time. With `prune`, it removes all other members last, so the cluster never becomes
 /// smaller than the list in the file.
 fn ensure(file: &Path, prune: bool, args: &MemberArgs) -> Result<()> {
-    let wanted = Config::read_members(file)?;
+    let wanted = Config::read(file)?.members;
     let mut cluster = if args.cluster.is_empty() {
-        selection::select_owner_of(file);
-        let addresses = wanted.iter().map(|member| member.client.clone()).collect();
-        Client::at(addresses, args)
+        Client::at(Cluster::from_file(file, args.cluster.admin_secret_file.as_deref())?, args)
     } else {
-        Client::new(args)?
+        // The file also supplies the credentials, unless the options name others.
+        let mut selected = Cluster::select(&args.cluster, &[])?;
+        if args.cluster.config.is_none()
+            && args.cluster.admin_secret_file.is_none()
+            && args.cluster.dir.is_none()
+        {
+            selected.access = Cluster::from_file(file, None)?.access;
+        }
+        Client::at(selected, args)
     };
 
     let mut changed = 0;
@@ -481,8 +499,8 @@ fn removal_notice(members: &Configuration, node: NodeId, was_member: bool) -> St
 
 /// Prints the members without waiting for a leader, because operators need this list most during an
 /// outage.
-fn list(addresses: &[String]) -> Result<ExitCode> {
-    let polls = admin::poll_members(addresses);
+fn list(cluster: &Cluster) -> Result<ExitCode> {
+    let polls = cluster.poll_members();
     let newest = admin::newest(&polls).and_then(|it| Some((it, it.configuration.as_ref()?)));
     let Some((status, members)) = newest else {
         if let Some(problem) = admin::access_problem(&polls) {

@@ -3,9 +3,8 @@
 
 mod snapshots;
 
-use crate::admin::{self, AdminError, Poll};
+use crate::admin::{self, AdminError, Cluster, Poll};
 use crate::arguments::{Requirement, StatusArgs};
-use crate::local::selection;
 use crate::output::or_dash;
 use anyhow::{Result, bail};
 use bytesize::ByteSize;
@@ -25,7 +24,7 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 /// # Errors
 /// When there are no addresses to ask, the login file cannot be read, or another cluster answers.
 pub fn run(args: &StatusArgs) -> Result<ExitCode> {
-    let mut polls = admin::poll_members(&args.cluster.addresses_or(&args.replicas)?);
+    let mut polls = Cluster::select(&args.cluster, &args.replicas)?.poll_members();
     // Without a login we know nothing about the cluster, so don't report an outage.
     let mut errors = polls.iter().filter_map(|poll| poll.status.as_ref().err());
     if let Some(error) = errors.find(|error| matches!(error, AdminError::LoginFile { .. })) {
@@ -422,11 +421,15 @@ fn explanations(polls: &[Poll]) -> Vec<String> {
             problems.push("no replica sent its status, so the cluster's state is unknown".into());
             return problems;
         }
-        let advice = selection::start_advice().unwrap_or_else(|| {
-            ". Check that each address is a replica's client address and that the replica is up \
-             and reachable, or ask another replica with --addr"
-                .into()
+        let advice = polls.first().map(|poll| match &poll.access.local {
+            Some(local) => local.start_advice(),
+            None => format!(
+                ". Check that each address is a replica's {} address and that the replica is up \
+                 and reachable, or ask another replica with --addr",
+                poll.access.address_kind()
+            ),
         });
+        let advice = advice.unwrap_or_default();
         return vec![format!("no replica answered, so the cluster's state is unknown{advice}")];
     }
 
@@ -588,8 +591,9 @@ fn is_member(poll: &Poll, newest: Option<&Status>) -> bool {
         Err(_) => {
             // The replica did not tell us its ID, so we have to go by its address. If any member's
             // address is unknown, it could be that member.
-            let is_listed = newest.client_addresses().any(|(_, client)| *client == poll.address);
-            let has_address = |id| newest.client_addresses().any(|(node, _)| node == id);
+            let is_listed = poll.member_in(newest).is_some();
+            let has_address =
+                |id| poll.member_addresses(newest).iter().any(|(node, _)| *node == id);
             let mut members = newest.configuration.iter().flat_map(|members| members.members());
             is_listed || members.any(|member| !has_address(member.node))
         }
@@ -599,8 +603,7 @@ fn is_member(poll: &Poll, newest: Option<&Status>) -> bool {
 /// Whether the polled replica is a member without a vote.
 fn is_learner(poll: &Poll, newest: Option<&Status>) -> bool {
     let Some(newest) = newest else { return false };
-    let listed = newest.client_addresses().find(|(_, client)| **client == poll.address);
-    let node = poll.reachable().map(|status| status.node).or(listed.map(|(node, _)| node));
+    let node = poll.reachable().map(|status| status.node).or(poll.member_in(newest));
     let mut learners = newest.configuration.iter().flat_map(|members| &members.learners);
     learners.any(|learner| Some(learner.node) == node)
 }
@@ -761,11 +764,14 @@ fn lagging(polls: &[Poll], leader: &Status, peer: &PeerStatus) -> Option<String>
             peer.node
         ));
     }
-    if !peer.link.data_up && !leader.client_addresses().any(|(node, _)| node == peer.node) {
+    let access = &polls.first()?.access;
+    let has_address = access.member_addresses(leader).iter().any(|(node, _)| *node == peer.node);
+    if !peer.link.data_up && !has_address {
         return Some(format!(
-            "the leader has no connection to replica {}, whose client address is unknown: start \
-             that replica, or check the network",
-            peer.node
+            "the leader has no connection to replica {}, whose {} address is unknown: start that \
+             replica, or check the network",
+            peer.node,
+            access.address_kind()
         ));
     }
     if !peer.link.data_up && own.is_some() {

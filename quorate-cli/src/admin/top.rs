@@ -2,7 +2,7 @@
 
 pub(super) mod view;
 
-use crate::admin::{self, Poll};
+use crate::admin::{self, Cluster, Poll};
 use crate::arguments::TopArgs;
 use anyhow::{Result, bail};
 use rustix::termios::tcgetwinsize;
@@ -30,7 +30,7 @@ struct Sample {
 /// # Errors
 /// When there are no addresses to ask, or no terminal.
 pub fn run(args: &TopArgs) -> Result<ExitCode> {
-    let initial = args.cluster.addresses_or(&args.replicas)?;
+    let mut cluster = Cluster::select(&args.cluster, &args.replicas)?;
     if !io::stdout().is_terminal() {
         bail!(
             "`quorate top` needs a terminal, but standard output is not one: use `quorate status` \
@@ -41,12 +41,12 @@ pub fn run(args: &TopArgs) -> Result<ExitCode> {
     // As PID 1 in a container, we would ignore signals that have no handler.
     ctrlc::set_handler(|| std::process::exit(0))?;
 
-    let mut addresses = initial.clone();
+    let initial = cluster.addresses.clone();
     let mut view = View::default();
     loop {
         let at = Instant::now();
-        let polls = admin::poll_members(&addresses);
-        addresses = next_addresses(&initial, &polls);
+        let polls = cluster.poll_members();
+        cluster.addresses = next_addresses(&initial, &polls);
         view.update(Sample { at, polls });
 
         let mut terminal = io::stdout();
@@ -63,11 +63,9 @@ pub fn run(args: &TopArgs) -> Result<ExitCode> {
 /// are down at the next poll.
 fn next_addresses(initial: &[String], polls: &[Poll]) -> Vec<String> {
     let newest = admin::newest(polls);
-    let is_member = |address: &String| {
-        newest.is_none_or(|status| status.client_addresses().any(|(_, client)| client == address))
-    };
-    let addresses = polls.iter().map(|poll| &poll.address);
-    addresses.filter(|address| initial.contains(address) || is_member(address)).cloned().collect()
+    let is_member = |poll: &Poll| newest.is_none_or(|status| poll.member_in(status).is_some());
+    let kept = polls.iter().filter(|poll| initial.contains(&poll.address) || is_member(poll));
+    kept.map(|poll| poll.address.clone()).collect()
 }
 
 #[cfg(test)]
@@ -90,6 +88,7 @@ mod tests {
         let down = |name: &str| Poll {
             address: address(name),
             status: Err(admin::AdminError::Reply(String::new())),
+            access: Default::default(),
         };
         let polls = [down("a"), known, down("b"), down("removed")];
         assert_eq!(next_addresses(&[address("a")], &polls), ["a", "b"]);

@@ -1,83 +1,96 @@
 //! `quorate transfer`: transfers leadership to another replica.
 
-use crate::admin::{self, Poll};
+use crate::admin::access::unexpected;
+use crate::admin::{self, AdminError, Cluster, Poll};
 use crate::arguments::TransferArgs;
 use anyhow::{Context, Result, bail};
 use quorate::NodeId;
+use quorate::admin::{Error, Reply, Request};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// The leader abandons a transfer after one election timeout, so we retry the request at this
-/// interval.
+/// How long a replica waits for the outcome of one attempt. The leader itself abandons a transfer
+/// after one election timeout.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The pause after a failed attempt, for example because the successor is still catching up.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs the command.
 ///
 /// # Errors
-/// When there is no leader, or it rejects the transfer.
+/// When there is no leader, or the request fails.
 pub fn run(args: &TransferArgs) -> Result<ExitCode> {
-    let addresses = args.cluster.addresses()?;
-    let polls = admin::poll_members(&addresses);
-    let (address, old) = leader(&polls).with_context(|| admin::missing_leader(&polls))?;
-    if args.to == Some(old) {
-        println!("replica {old} is already the leader");
-        return Ok(ExitCode::SUCCESS);
-    }
-    let members = admin::status(&address).ok().and_then(|status| status.configuration.clone());
-    if let Some((to, members)) = args.to.zip(members)
-        && members.voters.iter().all(|voter| voter.node.0 != to)
-    {
-        let kind = if members.names(NodeId(to)) { "voter" } else { "member" };
-        eprintln!(
-            "error: replica {to} is not a {kind}, so it cannot become the leader: see `quorate \
-             member list`"
-        );
-        return Ok(ExitCode::from(1));
-    }
-    if let Err(error) = admin::transfer(&address, args.to) {
-        bail!("cannot transfer leadership from replica {old} at {address}: {error}");
-    }
-
-    let is_done = |leader: u16| args.to.map_or(leader != old, |to| leader == to);
+    let cluster = Cluster::select(&args.cluster, &[])?;
     let deadline = Instant::now() + Duration::from_secs(args.timeout);
-    let mut requested_at = Instant::now();
-    let mut is_last = false;
-    while !is_last {
-        // Check the deadline first, because a slow poll reports the state from when it started.
-        is_last = Instant::now() >= deadline;
-        match leader(&admin::poll_members(&addresses)) {
-            Some((_, new)) if is_done(new) => {
-                println!("leadership transferred from replica {old} to replica {new}");
-                return Ok(ExitCode::SUCCESS);
+    let to = args.to.map(NodeId);
+    let mut polls = cluster.poll_members();
+    let (_, old) = leader(&polls).with_context(|| admin::missing_leader(&polls))?;
+
+    let is_done = |current| current != old && to.is_none_or(|to| to == current);
+    let mut obstacle = String::new();
+    let new = loop {
+        if let Some((address, current)) = leader(&polls) {
+            // An attempt with an unknown outcome may have succeeded, and must not be repeated then.
+            if is_done(current) {
+                break current;
             }
-            Some((address, _)) if requested_at.elapsed() >= RETRY_INTERVAL => {
-                // The replica may have stepped down since the poll.
-                let _ = admin::transfer(&address, args.to);
-                requested_at = Instant::now();
+            match cluster.access.request(address, &Request::Transfer { to }, ATTEMPT_TIMEOUT) {
+                Ok(Reply::Leader(new)) => break new,
+                Ok(other) => bail!("{address}: {}", unexpected(&other)),
+                Err(AdminError::Failed(Error::Rejected(reason))) => {
+                    eprintln!("error: {reason}: see `quorate member list`");
+                    return Ok(ExitCode::from(1));
+                }
+                Err(AdminError::Failed(Error::NotLeader(_))) if admin::leader(&polls).is_none() => {
+                    bail!("{}", admin::missing_leader(&polls))
+                }
+                Err(
+                    error @ (AdminError::Failed(_) | AdminError::Io(_) | AdminError::NoReply(_)),
+                ) => {
+                    obstacle = error.to_string();
+                }
+                Err(error) => {
+                    bail!("cannot transfer leadership from replica {old} at {address}: {error}")
+                }
             }
-            _ => {}
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(RETRY_INTERVAL.min(deadline.saturating_duration_since(Instant::now())));
+        polls = cluster.poll_members();
+        if Instant::now() >= deadline {
+            if let Some((_, current)) = leader(&polls)
+                && is_done(current)
+            {
+                break current;
+            }
+            eprintln!("error: {}", explain_timeout(&polls, old, to, &obstacle));
+            return Ok(ExitCode::from(1));
+        }
+    };
+    if new == old {
+        println!("replica {old} is already the leader");
+    } else {
+        println!("leadership transferred from replica {old} to replica {new}");
     }
-    let polls = admin::poll_members(&addresses);
-    let outcome = match leader(&polls) {
+    Ok(ExitCode::SUCCESS)
+}
+
+fn explain_timeout(polls: &[Poll], old: NodeId, to: Option<NodeId>, obstacle: &str) -> String {
+    let outcome = match leader(polls) {
         Some((_, current)) if current == old => format!("replica {old} is still the leader"),
         Some((_, current)) => format!("replica {current} is now the leader"),
         None => "none of the reachable replicas is the leader".to_owned(),
     };
-    let advice = match args.to {
-        Some(to) if is_unreachable(&polls, NodeId(to)) => format!(
+    let advice = match to {
+        Some(to) if is_unreachable(polls, to) => format!(
             "Replica {to} is unreachable: start it if it is down, otherwise check the network"
         ),
-        Some(to) if !has_answered(&polls, NodeId(to)) => format!(
+        Some(to) if !has_answered(polls, to) => format!(
             "Replica {to} did not answer this command either: check whether its process is \
              suspended or its host is overloaded"
         ),
-        _ => "To see why, check `quorate status` and the leader's log output".to_owned(),
+        _ => format!("The last attempt ended with: {obstacle}"),
     };
-    eprintln!("error: leadership transfer timed out, and {outcome}. {advice}");
-    Ok(ExitCode::from(1))
+    format!("leadership transfer timed out, and {outcome}. {advice}")
 }
 
 /// Whether neither this command nor the leader can reach `node`.
@@ -91,8 +104,8 @@ fn has_answered(polls: &[Poll], node: NodeId) -> bool {
     polls.iter().filter_map(Poll::reachable).any(|status| status.node == node)
 }
 
-/// Client address and ID of the leader.
-pub(super) fn leader(polls: &[Poll]) -> Option<(String, u16)> {
-    let (address, status) = admin::leader(polls)?;
-    Some((address.to_owned(), status.node.0))
+/// The address to send the request to, and the leader's ID.
+fn leader(polls: &[Poll]) -> Option<(&str, NodeId)> {
+    let (address, status) = admin::coordinator(polls)?;
+    Some((address, status.leader?))
 }

@@ -1,7 +1,7 @@
 //! `quorate cluster`: runs a local cluster and shows its status.
 
 use crate::admin::init::{self, Grace, InitReply};
-use crate::admin::{self, Poll};
+use crate::admin::{self, Cluster, Poll};
 use crate::arguments::ClusterArgs;
 use crate::config::{check_followers, check_transport};
 use crate::local::cluster_directory::ClusterDirectory;
@@ -199,7 +199,7 @@ impl Display {
             }
         }
 
-        let polls = admin::poll(&manifest.client_addresses());
+        let polls = Cluster::at(&manifest.client_addresses()).poll();
         // A replica that was restarted by hand is not one of our child processes, but it still
         // replies.
         let is_reachable = polls.iter().any(|poll| poll.reachable().is_some());

@@ -39,7 +39,7 @@ const GREETING_BYTES_MAX: usize = 1024;
 const INPUT_BYTES: usize = 16 << 10;
 
 /// A connection with or without TLS.
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
@@ -80,9 +80,9 @@ fn refused(text: &str) -> io::Error {
 }
 
 /// A connection that is still in its handshake, and the bytes received so far.
-pub(super) struct Greeting {
-    pub(super) stream: Box<dyn Duplex>,
-    pub(super) incoming: BytesMut,
+pub(crate) struct Greeting {
+    pub(crate) stream: Box<dyn Duplex>,
+    pub(crate) incoming: BytesMut,
     /// The shard that the client asked for.
     pub(super) shard: Option<u16>,
     /// The version that the replica has chosen. A client learns it from the welcome instead.
@@ -134,7 +134,7 @@ impl Greeting {
     }
 
     /// Runs the replica's side of the handshake, except for sending the welcome.
-    pub(super) async fn accept(stream: Box<dyn Duplex>, guard: &Guard) -> io::Result<Self> {
+    pub(crate) async fn accept(stream: Box<dyn Duplex>, guard: &Guard) -> io::Result<Self> {
         let mut greeting = Self::new(stream, None);
         #[cfg(feature = "tls")]
         if let Some(tls) = &guard.tls {
@@ -202,7 +202,7 @@ impl Greeting {
     /// Runs the client's side of the handshake. Returns the final message, which should be the
     /// welcome.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS needs a name"))]
-    pub(super) async fn open(
+    pub(crate) async fn open(
         stream: Box<dyn Duplex>,
         address: &str,
         options: &ClientOptions,

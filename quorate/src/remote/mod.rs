@@ -60,10 +60,11 @@ pub mod protocol {
 }
 
 pub use client::{Client, ConnectError};
-pub(crate) use handshake::Guard;
+pub(crate) use handshake::{Duplex, Greeting, Guard};
 pub use listener::{CLIENTS_MAX, IN_FLIGHT_MAX};
 pub use listener::{Listener, RouteError, Router};
 pub use request::{ClientNetwork, ClientOptions};
+pub(crate) use socket::Socket;
 pub(crate) use threads::{PortThread, new_runtime};
 #[cfg(feature = "rdma")]
 pub(crate) use upgrade::StreamPort;

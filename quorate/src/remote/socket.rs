@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A connection that is [shut down](shut_down) when it is dropped.
-pub(super) struct Socket<S: AsFd>(pub(super) S);
+pub(crate) struct Socket<S: AsFd>(pub(crate) S);
 
 impl<S: AsFd> Drop for Socket<S> {
     fn drop(&mut self) {

@@ -101,6 +101,9 @@ pub struct Status {
     /// from this replica's builder. The first membership change replicates the builder's addresses.
     #[serde(default)]
     pub addresses: Vec<Address>,
+    /// The members' admin addresses, as far as they are known. Only the admin port fills this in.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub admin_addresses: Vec<(NodeId, String)>,
     /// The log's storage backend.
     pub storage_backend: StorageBackend,
     /// Which failures an acknowledged write survives on this replica.
@@ -248,7 +251,7 @@ pub struct SnapshotTransfer {
 }
 
 /// A checkpoint that was taken on request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct CheckpointTaken {
     /// Last slot that the checkpoint covers.

@@ -14,6 +14,7 @@
 //! stream.
 #![forbid(unsafe_code)]
 
+pub mod admin;
 mod audit;
 mod backend;
 mod batch;
@@ -40,7 +41,9 @@ pub mod users;
 pub mod wire;
 
 pub use audit::AUDIT_TARGET;
-pub use backend::{AdminError, Backend, Freshness, Grace, SubmitError, Topology};
+pub use backend::{
+    AdminError, Administration, Backend, Freshness, Introspection, Outages, SubmitError, Topology,
+};
 pub use commands::sentinel::announce_leader;
 pub use connection::Connection;
 pub use connection::event_loop::EventLoop;

@@ -4,13 +4,11 @@
 //! close the connection returns a `NextAction` instead, and the loop in `connection/mod.rs`
 //! performs it.
 
-use crate::backend::Grace;
+use crate::admin::Call;
 use crate::commands::Spec;
-use bytes::Bytes;
 use quorate_store::Operation;
 use quorate_store::OwnedArgs;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// Work that a request needs but a batch cannot do. Such a request ends its batch, so each batch
 /// has exactly one action. Unless noted otherwise, the action runs before the batch's replies are
@@ -29,8 +27,8 @@ pub(crate) enum NextAction {
     Delay(Duration),
     /// Wait for the replica, then append the reply.
     Operate(Deferred),
-    /// Send the replies, stream these backup chunks, and close.
-    SendBackup(mpsc::Receiver<Bytes>),
+    /// Send the replies, stream a backup, and close.
+    SendBackup,
     /// Wait as for [`NextAction::Delay`], send the replies, and close.
     Close(Duration),
 }
@@ -68,12 +66,15 @@ pub(crate) struct Blocking {
 /// An administrative command that has to wait for the replica.
 #[derive(Debug)]
 pub(crate) enum Deferred {
-    Members(String),
+    Admin(Box<Call>),
     /// The value of `CONFIG SET proto-max-bulk-len`.
     MaxBulkBytes(u64),
-    Init(Grace),
-    Activate(u32),
-    Health,
     /// `ACL LOAD`.
     LoadUsers,
+}
+
+impl Deferred {
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self, Self::Admin(call) if call.request == quorate::admin::Request::Health)
+    }
 }

@@ -36,8 +36,6 @@ pub struct Statistics {
     pub commands: AtomicU64,
     /// Error replies so far.
     pub errors: AtomicU64,
-    /// When a client last confirmed that it stored a backup, in seconds since 1970; 0 if none has.
-    pub last_backup_seconds: AtomicU64,
     /// Keyspace hits (reads whose reply is neither nil nor empty) and misses.
     pub(crate) hits: AtomicU64,
     pub(crate) misses: AtomicU64,
@@ -155,7 +153,6 @@ impl Statistics {
             lockout: LockoutDetector::default(),
             commands: AtomicU64::new(0),
             errors: AtomicU64::new(0),
-            last_backup_seconds: AtomicU64::new(0),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
             input_bytes: AtomicU64::new(0),

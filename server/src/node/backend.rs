@@ -2,24 +2,19 @@
 
 use crate::node::disk::{call_bytes_max, only_add_data};
 use crate::node::health::Health;
+use quorate::admin::{self, Reply, Request};
 use quorate::front_end::{Absences, Commands};
-use quorate::members::{INIT_GRACE, ReconfigurationError};
 use quorate::status::{Availability, Report, RoleName, Status};
 use quorate::{Bytes, Consistency, Failure, Handle, NodeId, Reason, Slot};
-use quorate_cli::admin::{ACTIVATION_TIMEOUT, CHANGE_TIME_MAX, code};
 use quorate_cli::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
-use quorate_resp::AdminError;
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
-use quorate_resp::{Backend, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology};
+use quorate_resp::{AdminError, Administration, Introspection, Outages};
+use quorate_resp::{Backend, Freshness, Memory, SizeLimits, SubmitError, Topology};
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
-
-/// How long `QUORATE INIT` waits in addition to its grace period. It is short so that the request
-/// does not outlive an interrupted `quorate init`. That command retries anyway.
-const INIT_PATIENCE: Duration = Duration::from_secs(1);
+use tokio::sync::watch;
 
 /// Headroom for framing that the front end leaves below the replica's submission size limit.
 const FRAMING_BYTES: usize = 64 << 10;
@@ -169,16 +164,6 @@ impl ReplicaBackend {
         self.health.keyspace.low_disk().map_or(Ok(()), |_| Err(SubmitError::DiskLow))
     }
 
-    /// Rejects an operator's request that only the leader executes.
-    fn require_leadership(&self) -> Result<(), AdminError> {
-        let status = self.handle.status();
-        match status.leader {
-            _ if status.role == RoleName::Leader => Ok(()),
-            Some(leader) => Err(AdminError::NotLeader(leader.0)),
-            None => Err(AdminError::NoLeader),
-        }
-    }
-
     fn client_address(&self, status: &Status, node: NodeId) -> Option<String> {
         // The replicated configuration is newer than the configuration file.
         let current = status.configuration.as_ref().and_then(|members| members.address(node));
@@ -304,26 +289,6 @@ fn json(report: &Report) -> String {
     json.unwrap_or_else(|error| serde_json::json!({ "error": error.to_string() })).to_string()
 }
 
-/// The error code for a failed membership change. Retrying a change is always safe, so we only
-/// report a final error if the request itself is wrong.
-fn failure_code(reason: &Reason) -> &'static str {
-    match reason {
-        Reason::Members(ReconfigurationError::Unchanged) => code::UNCHANGED,
-        Reason::Members(
-            ReconfigurationError::Invalid(_)
-            | ReconfigurationError::ProtocolTooOld { .. }
-            | ReconfigurationError::UnsupportedVersion { .. }
-            | ReconfigurationError::QuorumUnavailable { .. },
-        )
-        | Reason::NotMember(_)
-        | Reason::AlreadyVoter(_)
-        | Reason::InvalidAddress(_)
-        | Reason::AddressTaken { .. }
-        | Reason::VoterAbsent(_) => code::REJECTED,
-        _ => code::TRY_AGAIN,
-    }
-}
-
 impl Backend for ReplicaBackend {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.check_loaded().await?;
@@ -369,27 +334,6 @@ impl Backend for ReplicaBackend {
         outcome.map_err(Self::submit_error)
     }
 
-    fn is_unavailable(&self) -> bool {
-        self.handle.availability() == Availability::Unavailable
-    }
-
-    fn outage_timeout(&self) -> Duration {
-        self.health.checked.outage_timeout
-    }
-
-    fn has_given_up(&self) -> bool {
-        self.is_unavailable() && self.health.has_given_up.load(Ordering::Relaxed)
-    }
-
-    #[inline]
-    fn absences(&self) -> Absences {
-        self.handle.absences()
-    }
-
-    fn has_leader(&self) -> bool {
-        self.handle.leader().is_some()
-    }
-
     fn application_version(&self) -> u32 {
         self.handle.status().application_version
     }
@@ -400,124 +344,6 @@ impl Backend for ReplicaBackend {
 
     fn applied_slot(&self) -> u64 {
         self.handle.applied_slot().0
-    }
-
-    fn transfer(&self, to: Option<u16>) -> Result<(), AdminError> {
-        self.require_leadership()?;
-        // The transfer continues without this connection. The status shows its outcome.
-        drop(self.handle.transfer(to.map(NodeId)));
-        Ok(())
-    }
-
-    fn begin_checkpoint(&self) -> Result<(), AdminError> {
-        // Don't block the connection on the disk. The client polls the status for the outcome.
-        drop(self.handle.checkpoint());
-        Ok(())
-    }
-
-    fn begin_rebuild(&self) -> Result<(), AdminError> {
-        if !self.handle.status().diverged {
-            return Err(AdminError::Replica { code: code::ERROR, reason: Reason::NotDiverged });
-        }
-        drop(self.handle.rebuild());
-        Ok(())
-    }
-
-    fn begin_time_reset(&self) -> Result<(), AdminError> {
-        self.require_leadership()?;
-        drop(self.handle.reset_time());
-        Ok(())
-    }
-
-    fn backup(&self) -> Result<mpsc::Receiver<Bytes>, AdminError> {
-        // One piece is sent while the next one is read.
-        let (pieces, reply) = mpsc::channel(1);
-        tokio::spawn(crate::backup::send(self.handle.clone(), pieces));
-        Ok(reply)
-    }
-
-    fn topology(&self) -> Topology {
-        self.is_leader_wanted.store(true, Ordering::Relaxed);
-        let status = self.handle.status();
-        let others = self.other_members(&status).into_iter();
-        Topology {
-            others: others.filter_map(|node| self.client_address(&status, node)).collect(),
-            leader: self.leader_address(&status),
-            epoch: status.ballot.round,
-            accepts_writes: self.accepts_writes(&status),
-        }
-    }
-
-    fn has_peers(&self) -> bool {
-        !self.other_members(&self.handle.status()).is_empty()
-    }
-
-    fn publish_users(&self) {
-        self.health.examine();
-    }
-
-    async fn await_revocation(&self) -> Result<(), AdminError> {
-        self.await_users().await.map_err(|nodes| {
-            let nodes: Vec<_> = nodes.iter().map(ToString::to_string).collect();
-            AdminError::NotRevoked(nodes.join(", "))
-        })
-    }
-
-    fn status_json(&self) -> String {
-        self.health.examine();
-        json(&self.handle.report())
-    }
-
-    async fn health_json(&self) -> String {
-        self.health.examine();
-        json(&self.handle.health().await.unwrap_or_else(|_| self.handle.report()))
-    }
-
-    async fn change_members(&self, what: &str) -> Result<u64, AdminError> {
-        let change = quorate_cli::admin::members::request::parse(what)
-            .map_err(|error| AdminError::InvalidArgument(error.to_string()))?;
-        let pending = self.handle.with_timeout(CHANGE_TIME_MAX).change_member(change);
-        match pending.await {
-            Ok(configuration) => Ok(configuration.id),
-            Err(Failure::Unknown(Reason::InProgress)) => Err(AdminError::InProgress),
-            Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
-                Err(AdminError::Replica { code: failure_code(&reason), reason })
-            }
-        }
-    }
-
-    async fn activate(&self, version: u32) -> Result<(), AdminError> {
-        match self.handle.with_timeout(ACTIVATION_TIMEOUT).activate(version).await {
-            Ok(()) => Ok(()),
-            Err(Failure::Rejected(reason)) => {
-                Err(AdminError::Replica { code: code::ERROR, reason })
-            }
-            Err(Failure::Unknown(reason)) => {
-                Err(AdminError::Replica { code: code::TRY_AGAIN, reason })
-            }
-        }
-    }
-
-    async fn init(&self, grace: Grace) -> Result<String, AdminError> {
-        let grace = if grace == Grace::Wait { INIT_GRACE } else { Duration::ZERO };
-        match self.handle.init_with(grace, grace + INIT_PATIENCE).await {
-            Ok(outcome) => {
-                // A new cluster has no earlier release to roll back to, so it should have all
-                // commands. If this fails, `quorate status` tells the operator to activate them.
-                if outcome.is_new && self.application_version() < quorate_store::VERSION {
-                    let _ = self.activate(quorate_store::VERSION).await;
-                }
-                let code = if outcome.is_new { code::CREATED } else { code::EXISTS };
-                Ok(format!("{code} {:016x}", outcome.cluster))
-            }
-            Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
-                let may_pass = matches!(reason, Reason::NotInitialized(_) | Reason::Busy);
-                Err(AdminError::Replica {
-                    code: if may_pass { code::TRY_AGAIN } else { code::ERROR },
-                    reason,
-                })
-            }
-        }
     }
 
     #[inline]
@@ -545,6 +371,57 @@ impl Backend for ReplicaBackend {
             max_call_bytes: call_bytes_max(self.health.disk_limit.load(Ordering::Relaxed)),
         }
     }
+}
+
+impl Outages for ReplicaBackend {
+    fn is_unavailable(&self) -> bool {
+        self.handle.availability() == Availability::Unavailable
+    }
+
+    fn outage_timeout(&self) -> Duration {
+        self.health.checked.outage_timeout
+    }
+
+    fn has_given_up(&self) -> bool {
+        self.is_unavailable() && self.health.has_given_up.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    fn absences(&self) -> Absences {
+        self.handle.absences()
+    }
+
+    fn has_leader(&self) -> bool {
+        self.handle.leader().is_some()
+    }
+}
+
+impl Administration for ReplicaBackend {
+    async fn administer(&self, request: Request, timeout: Duration) -> Result<Reply, admin::Error> {
+        // The reply to `Health` includes the problems of the store.
+        self.health.examine();
+        admin::execute(&self.handle, request, timeout).await
+    }
+
+    fn has_peers(&self) -> bool {
+        !self.other_members(&self.handle.status()).is_empty()
+    }
+
+    fn publish_users(&self) {
+        self.health.examine();
+    }
+
+    async fn await_revocation(&self) -> Result<(), AdminError> {
+        self.await_users().await.map_err(|nodes| {
+            let nodes: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+            AdminError::NotRevoked(nodes.join(", "))
+        })
+    }
+
+    fn status_json(&self) -> String {
+        self.health.examine();
+        json(&self.handle.report())
+    }
 
     async fn set_max_bulk_bytes(&self, bytes: u64) -> Result<(), AdminError> {
         let Some(bytes) = usize::try_from(bytes).ok().filter(|it| VALUE_BYTES_RANGE.contains(it))
@@ -558,6 +435,20 @@ impl Backend for ReplicaBackend {
         outcome.map_err(Self::submit_error)?;
         self.is_current.store(true, Ordering::Relaxed);
         Ok(())
+    }
+}
+
+impl Introspection for ReplicaBackend {
+    fn topology(&self) -> Topology {
+        self.is_leader_wanted.store(true, Ordering::Relaxed);
+        let status = self.handle.status();
+        let others = self.other_members(&status).into_iter();
+        Topology {
+            others: others.filter_map(|node| self.client_address(&status, node)).collect(),
+            leader: self.leader_address(&status),
+            epoch: status.ballot.round,
+            accepts_writes: self.accepts_writes(&status),
+        }
     }
 
     fn info(&self) -> String {

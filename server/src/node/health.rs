@@ -72,9 +72,6 @@ impl Health {
     pub(super) fn examine(&self) -> Status {
         let status = self.replica.status();
         self.replica.report_problems("server", self.own_problems(&status));
-        if self.checked.statistics.last_backup_seconds.swap(0, Ordering::Relaxed) > 0 {
-            self.replica.record_backup();
-        }
         let tag = self.users_tag();
         // Only set the tag if it changed, because that wakes a quiescent replica.
         if status.app_tag != tag {

@@ -112,8 +112,7 @@ fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
     addresses.dedup();
 
     let cluster = plan.cluster();
-    admin::credentials::select(config);
-    let polls = admin::poll(&addresses);
+    let polls = admin::Cluster { addresses, ..admin::Cluster::from_config(config) }.poll();
     if let Some(rejection) = admin::rejection(&polls) {
         bail!("cannot check that all replicas are stopped: {rejection}");
     }

@@ -2,11 +2,12 @@
 //! backup.
 
 use super::commands::command_names;
-use crate::backup::{Destination, Format, expiry_note};
+use crate::backup::expiry_note;
 use anyhow::{Context, Result, anyhow, ensure};
 use quorate::replay::{HistoryStart, PointInTime, Replay, ReplayError, Target};
 use quorate::{ApplicationIdentity, Slot};
 use quorate_cli::arguments::ReplayArgs;
+use quorate_cli::backup_file::{Destination, check_replacement};
 use quorate_cli::offline::history_line;
 use quorate_cli::offline::log_command::{slot_range, value_kind_name};
 use quorate_cli::output::quantity;
@@ -61,7 +62,7 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
              --accept-loss. If the cluster is running, use `quorate backup` instead",
             replay.applied()
         );
-        let exported = destination.write(Format::Backup, |output| Ok(replay.backup(output)?));
+        let exported = destination.write(check_replacement, |output| Ok(replay.backup(output)?));
         exported.with_context(|| cannot_write(path))?;
         text += &expiry_note(replay.machine().store());
         text +=

@@ -1,16 +1,18 @@
 //! `quorate restore`: creates a new cluster from a backup or a Redis RDB file.
 
-use crate::backup::{Summary, Tee, expiry_note};
-use crate::progress::{Counted, Progress, megabytes};
+use crate::backup::{expiry_note, load, summarize};
 use anyhow::{Context, Result, anyhow, bail};
 use quorate::options::StorageBackend;
 use quorate::{Builder, Replica, random};
 use quorate_cli::arguments::RestoreArgs;
+use quorate_cli::backup::Summary;
+use quorate_cli::backup_file::Tee;
 use quorate_cli::config::Config;
 use quorate_cli::config::memory;
 use quorate_cli::local::cluster_directory::ClusterDirectory;
 use quorate_cli::local::manifest::{self, Manifest};
 use quorate_cli::output::quantity;
+use quorate_cli::progress::{Counted, Progress, megabytes};
 use quorate_cli::shell::quoted;
 use quorate_machine::checkpoint_view;
 use quorate_store::{Collection, Item, Kind, Limits, Store, rdb};
@@ -95,7 +97,7 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
         match is_rdb {
             true => identity = identify(whole).with_context(failed)?,
             false => {
-                let (_, machine) = Summary::load(whole).with_context(failed)?;
+                let (_, machine) = load(whole).with_context(failed)?;
                 note = expiry_note(machine.store());
             }
         }
@@ -126,7 +128,7 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
 fn restore_backup(input: impl Read, members: &[Builder]) -> Result<Summary> {
     let (mut copy, output) = io::pipe()?;
     let summary = std::thread::spawn(move || {
-        let summary = Summary::read(&mut copy);
+        let summary = summarize(&mut copy);
         // Drain the pipe, so that the restore reports any corruption instead of failing on a closed
         // pipe.
         let _ = io::copy(&mut copy, &mut io::sink());

@@ -10,6 +10,7 @@
 //! `guided` runs them under libFuzzer with coverage guidance. See `tests/fuzz/README.md`.
 #![forbid(unsafe_code)]
 
+mod admin;
 mod checkpoint;
 mod config;
 mod consensus;
@@ -24,6 +25,7 @@ mod resp;
 mod tcp;
 mod wire;
 
+pub use admin::admin_port;
 pub use checkpoint::checkpoint;
 pub use config::config;
 pub use consensus::{batch_groups, bootstrap_record};
@@ -53,7 +55,7 @@ pub struct Target {
 const MIB: u64 = 1 << 20;
 
 /// All targets.
-pub const TARGETS: [Target; 17] = [
+pub const TARGETS: [Target; 18] = [
     Target { name: "wire_message", run: wire_message, seeds: wire::seeds, allocation_max: MIB },
     Target {
         name: "ring_reader",
@@ -82,6 +84,7 @@ pub const TARGETS: [Target; 17] = [
         seeds: rdma_stream::seeds,
         allocation_max: MIB,
     },
+    Target { name: "admin_port", run: admin_port, seeds: admin::seeds, allocation_max: 64 * MIB },
     Target { name: "resp_parser", run: resp_parser, seeds: resp::seeds, allocation_max: 2 * MIB },
     Target {
         name: "resp_session",

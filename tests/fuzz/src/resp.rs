@@ -6,8 +6,8 @@ use parking_lot::{Mutex, MutexGuard};
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::wire::parser::{Parser, ParserLimits};
 use quorate_resp::{
-    AdminError, Backend, Commands, Connection, Freshness, RedisSession, Settings, Statistics,
-    SubmitError,
+    Administration, Backend, Commands, Connection, Freshness, Introspection, Outages, RedisSession,
+    Settings, Statistics, SubmitError,
 };
 use quorate_store::{Limits, Store, frame};
 use std::cell::OnceCell;
@@ -120,22 +120,20 @@ impl Backend for Single {
         &self.broker
     }
 
-    fn transfer(&self, _: Option<u16>) -> Result<(), AdminError> {
-        Err(AdminError::Unsupported)
-    }
-
-    fn begin_checkpoint(&self) -> Result<(), AdminError> {
-        Err(AdminError::Unsupported)
-    }
-
     fn applied_slot(&self) -> u64 {
         0
     }
+}
 
+impl Outages for Single {}
+
+impl Administration for Single {
     fn status_json(&self) -> String {
         "{}".to_owned()
     }
+}
 
+impl Introspection for Single {
     fn info(&self) -> String {
         "# Replication\r\nrole:master\r\n".to_owned()
     }

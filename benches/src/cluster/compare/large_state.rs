@@ -37,7 +37,10 @@ pub(super) fn measure(run: &mut Comparison) -> Result<()> {
 
     if run.includes(14) {
         call(&redis.address, "SAVE", "+OK")?;
-        checkpoint::take(&cluster.manifest.client_addresses(), Duration::from_secs(300))?;
+        checkpoint::take(
+            &quorate_cli::admin::Cluster::at(&cluster.manifest.client_addresses()),
+            Duration::from_secs(300),
+        )?;
         let ours = || restart(&mut cluster.replicas, &cluster.leader, keys);
         let peer = || restart(&mut redis.processes, &redis.address, keys);
         let (rounds, conditions) =

@@ -81,9 +81,7 @@ impl View {
 
     fn replica(&self, polls: &[Poll], poll: &Poll) -> String {
         let Some(status) = poll.reachable() else {
-            let mut clients =
-                admin::newest(polls).into_iter().flat_map(|status| status.client_addresses());
-            let node = clients.find(|(_, client)| **client == poll.address).map(|(node, _)| node);
+            let node = admin::newest(polls).and_then(|status| poll.member_in(status));
             let is_rejected = poll.status.as_ref().is_err_and(admin::AdminError::is_rejection);
             let state = if is_rejected { "no access" } else { "down" };
             return format!("{:>4} {:<21.21} {state}", or_dash(node), poll.address);
@@ -204,7 +202,11 @@ pub(crate) mod tests {
                 "sum": 0, "counts": (0..20).map(|at| slot * u64::from(at == 6)).collect::<Vec<_>>(),
             } } },
         });
-        Poll { address: address(node), status: Ok(serde_json::from_value(status).unwrap()) }
+        Poll {
+            address: address(node),
+            status: Ok(serde_json::from_value(status).unwrap()),
+            access: Default::default(),
+        }
     }
 
     fn address(node: u16) -> String {
@@ -213,7 +215,7 @@ pub(crate) mod tests {
 
     fn down(node: u16) -> Poll {
         let error = AdminError::Io(io::ErrorKind::ConnectionRefused.into());
-        Poll { address: address(node), status: Err(error) }
+        Poll { address: address(node), status: Err(error), access: Default::default() }
     }
 
     #[test]

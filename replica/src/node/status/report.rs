@@ -171,6 +171,7 @@ pub(crate) fn initial_status(
         votes: false,
         configuration: None,
         addresses: Vec::new(),
+        admin_addresses: Vec::new(),
         holds_lease: false,
         storage_backend: log.medium(),
         durability: log.durability(),

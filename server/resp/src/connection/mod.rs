@@ -24,16 +24,18 @@ use crate::backend::{Backend, SubmitError};
 use crate::batch::RequestBatch;
 use crate::commands::{local, quorate_command};
 use crate::memory::{Account, POLL_INTERVAL};
-use crate::next_action::{Deferred, NextAction};
+use crate::next_action::NextAction;
 use crate::renderer::Renderer;
 use crate::session::{Flow, RedisSession};
 use crate::settings::Settings;
 use crate::wire::parser::Parser;
+use crate::wire::writer::Writer;
 use bytes::{Buf, BytesMut};
 use calls::Calls;
 use duplex::{BUSY_READ_BYTES, Duplex, IDLE_READ_BYTES, Progress};
 use outage::{AfterFailure, SETTLE_TIME, Stage};
 use presence::Presence;
+use quorate::admin::{self, BackupPart};
 use quorate::front_end::Absences;
 use std::io;
 use std::pin::Pin;
@@ -214,9 +216,28 @@ where
         Ok(true)
     }
 
+    /// Streams the reply to `QUORATE BACKUP`, or returns why it is incomplete.
+    async fn send_backup(&mut self) -> io::Result<Result<(), admin::Error>> {
+        let mut backup = match self.backend.administer(admin::Request::Backup, Duration::MAX).await
+        {
+            Ok(admin::Reply::Backup(backup)) => backup,
+            other => return Ok(other.map(drop)),
+        };
+        loop {
+            let part = backup.next().await;
+            let mut writer = Writer::new(&mut self.io.output.bytes, self.session.protocol);
+            match part {
+                Ok(Some(BackupPart::Size(size))) => writer.int(size.try_into().unwrap_or(i64::MAX)),
+                Ok(Some(BackupPart::Bytes(bytes))) => writer.bulk(&bytes),
+                end => return Ok(end.map(drop)),
+            }
+            self.write_output().await?;
+        }
+    }
+
     /// Performs a `NextAction` and sends the replies. Returns whether the connection is still open.
     async fn carry_out(&mut self, next_action: NextAction) -> io::Result<bool> {
-        if matches!(&next_action, NextAction::Operate(it) if !matches!(it, Deferred::Health)) {
+        if matches!(&next_action, NextAction::Operate(it) if !it.is_read_only()) {
             self.confirm_presence().await?;
         }
         let Self { session, backend, io, .. } = self;
@@ -228,10 +249,11 @@ where
             NextAction::Operate(deferred) => {
                 quorate_command::complete(deferred, session, backend, output).await
             }
-            NextAction::SendBackup(mut pieces) => {
+            NextAction::SendBackup => {
                 self.send_replies().await?;
-                while let Some(piece) = pieces.recv().await {
-                    self.io.output.bytes.extend_from_slice(&piece);
+                if let Err(error) = self.send_backup().await? {
+                    Writer::new(&mut self.io.output.bytes, self.session.protocol)
+                        .error(&format!("ERR {error}"));
                     self.write_output().await?;
                 }
                 self.close().await;

@@ -81,7 +81,7 @@ fn is_http(name: &[u8]) -> bool {
 fn replies_later(local: Local, args: Args<'_>) -> bool {
     match local {
         Local::Quorate => {
-            ["backup", "health", "init", "members"].into_iter().any(|name| is(args.at(1), name))
+            !["help", "read", "slot", "status"].into_iter().any(|name| is(args.at(1), name))
         }
         Local::Acl => is(args.at(1), "load"),
         Local::Config => crate::commands::config::sets_max_bulk_bytes(args),

@@ -246,7 +246,7 @@ async fn quorate_read_sets_the_freshness_of_reads() {
     c.check("QUORATE READ soon", rejected).await;
     c.check("QUORATE TRANSFER 2", "-ERR this command is only available on a replicated server\r\n")
         .await;
-    let usage = "-ERR invalid replica ID. Usage: QUORATE TRANSFER [replica-id]\r\n";
+    let usage = "-ERR invalid replica ID. Usage: QUORATE TRANSFER [replica-id] [WAIT ms]\r\n";
     c.check("QUORATE TRANSFER x", usage).await;
 
     let requested = backend.0.freshness.lock().clone();

@@ -59,7 +59,7 @@ async fn large_set_is_a_batch_of_its_own() {
 async fn a_membership_change_replies_in_order_and_is_no_part_of_a_transaction() {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
-    c.send(b"SET k 1\r\nQUORATE MEMBERS x\r\nGET k\r\n").await;
+    c.send(b"SET k 1\r\nQUORATE MEMBERS \"remove 2\"\r\nGET k\r\n").await;
     c.expect("+OK\r\n-ERR this command is only available on a replicated server\r\n$1\r\n1\r\n")
         .await;
 

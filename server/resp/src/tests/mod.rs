@@ -15,7 +15,6 @@ mod scripts;
 mod subscriptions;
 mod users;
 
-use crate::AdminError;
 use crate::pubsub::{self, Broker, Publisher};
 use crate::*;
 use bytes::{Bytes, BytesMut};
@@ -209,22 +208,6 @@ impl Backend for Single {
         replies
     }
 
-    fn is_unavailable(&self) -> bool {
-        matches!(*self.0.failure.lock(), Some(SubmitError::Unavailable))
-    }
-
-    fn absences(&self) -> Absences {
-        *self.0.absences.lock()
-    }
-
-    fn outage_timeout(&self) -> Duration {
-        Duration::from_secs(2)
-    }
-
-    fn transfer(&self, _: Option<u16>) -> Result<(), AdminError> {
-        Err(AdminError::Unsupported)
-    }
-
     fn application_version(&self) -> u32 {
         *self.0.application_version.lock()
     }
@@ -236,15 +219,29 @@ impl Backend for Single {
     fn applied_slot(&self) -> u64 {
         17
     }
+}
 
-    fn begin_checkpoint(&self) -> Result<(), AdminError> {
-        Err(AdminError::Unsupported)
+impl Outages for Single {
+    fn is_unavailable(&self) -> bool {
+        matches!(*self.0.failure.lock(), Some(SubmitError::Unavailable))
     }
 
+    fn absences(&self) -> Absences {
+        *self.0.absences.lock()
+    }
+
+    fn outage_timeout(&self) -> Duration {
+        Duration::from_secs(2)
+    }
+}
+
+impl Administration for Single {
     fn status_json(&self) -> String {
         "{\"role\":\"leader\"}".to_owned()
     }
+}
 
+impl Introspection for Single {
     fn info(&self) -> String {
         "# Replication\r\nrole:master\r\n".to_owned()
     }

@@ -10,8 +10,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const BYTES_MIN: u64 = 100_000;
 
 /// Prints how many bytes have been processed.
-pub(crate) struct Progress {
-    /// The first word of each message, such as "received" or "restored".
+#[derive(Debug)]
+pub struct Progress {
     verb: &'static str,
     done: u64,
     total: u64,
@@ -19,16 +19,20 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(crate) fn new(verb: &'static str) -> Self {
+    /// Starts counting. `verb` is the first word of each message.
+    #[must_use]
+    pub fn new(verb: &'static str) -> Self {
         Self { verb, done: 0, total: 0, printed_at: Instant::now() }
     }
 
-    pub(crate) fn set_total(&mut self, total: u64) {
+    /// Sets the expected number of bytes.
+    pub fn set_total(&mut self, total: u64) {
         self.total = total;
         self.print();
     }
 
-    pub(crate) fn add(&mut self, bytes: usize) {
+    /// Counts `bytes` more.
+    pub fn add(&mut self, bytes: usize) {
         self.done += bytes as u64;
         self.print();
     }
@@ -46,19 +50,22 @@ impl Progress {
 }
 
 /// `bytes` in millions, with one decimal place.
-pub(crate) fn megabytes(bytes: u64) -> String {
+pub fn megabytes(bytes: u64) -> String {
     format!("{:.1}", bytes as f64 / 1e6)
 }
 
 /// Formats a size with its unit, in bytes if it is below 0.1 MB.
-pub(crate) fn format_size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     if bytes < BYTES_MIN { format!("{bytes} bytes") } else { format!("{} MB", megabytes(bytes)) }
 }
 
 /// Counts what is read from `input`.
-pub(crate) struct Counted<R> {
-    pub(crate) input: R,
-    pub(crate) progress: Progress,
+#[derive(Debug)]
+pub struct Counted<R> {
+    /// The reader.
+    pub input: R,
+    /// The count.
+    pub progress: Progress,
 }
 
 impl<R: Read> Read for Counted<R> {

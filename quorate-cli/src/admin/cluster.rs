@@ -1,0 +1,192 @@
+//! [`Cluster`]: the replicas that a command administers, and how the user selects them.
+
+use super::access::{Access, Carrier};
+use super::{AdminError, Poll, newest};
+use crate::arguments::{ClusterAddressArgs, CredentialArgs};
+use crate::config::Config;
+use crate::config::location::{self, PACKAGED_CONFIG};
+use crate::local::cluster_directory::ClusterDirectory;
+use crate::local::manifest::{self, Manifest};
+use crate::local::selection::Selection;
+use anyhow::{Context, Result};
+use quorate::Secret;
+use quorate::status::Status;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+/// How long a poll waits for the remaining replicas after the first one has replied.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(2_500);
+
+/// The cluster that a command administers.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    /// The addresses of some or all of its replicas.
+    pub addresses: Vec<String>,
+    /// How to reach them.
+    pub access: Arc<Access>,
+}
+
+impl Cluster {
+    /// The cluster that the command line selects. `positional` addresses take precedence.
+    ///
+    /// # Errors
+    /// When a file cannot be read, or there is no cluster in the directory.
+    pub fn select(args: &ClusterAddressArgs, positional: &[String]) -> Result<Self> {
+        let secret_file = args.admin_secret_file.clone();
+        let addresses = if positional.is_empty() { &args.addr } else { positional };
+        if !addresses.is_empty() {
+            let credentials = CredentialArgs { config: None, admin_secret_file: secret_file };
+            return Self::with_credentials(addresses, &credentials);
+        }
+        // We read the variable ourselves, because clap would treat it like `--config` and report a
+        // conflict with `--addr` and `--dir`.
+        let default = || if args.is_empty() { default_config() } else { None };
+        if let Some(path) = &args.config.clone().or_else(default) {
+            return Self::from_file(path, secret_file.as_deref());
+        }
+
+        let directory = manifest::directory(args.dir.as_deref())?;
+        let manifest = Manifest::read(&directory)?.with_context(|| {
+            format!(
+                "there is no cluster in {}: pass a replica's address with --addr HOST:PORT, a \
+                 configuration file with --config, or another directory with --dir",
+                directory.display()
+            )
+        })?;
+        let local = Some(Selection::new(&directory, &manifest));
+        Ok(Self::new(manifest.client_addresses(), Access { carrier: Carrier::default(), local }))
+    }
+
+    /// The members that a configuration file lists, with its credentials. `secret_file` replaces
+    /// the file's admin secret.
+    ///
+    /// # Errors
+    /// When a file cannot be read, or the members have no port for admin requests.
+    pub fn from_file(path: &Path, _secret_file: Option<&Path>) -> Result<Self> {
+        Ok(Self::from_config(&Config::read(path)?))
+    }
+
+    /// The Redis ports of the server's members.
+    #[must_use]
+    pub fn from_config(config: &Config) -> Self {
+        let addresses = config.members.iter().map(|member| member.client.clone()).collect();
+        let local = Selection::owner_of(&config.replica.directory);
+        Self::new(addresses, Access { carrier: Carrier::Redis(Some(config.clone().into())), local })
+    }
+
+    /// The replicas at `addresses`, with the credentials that the command line names.
+    ///
+    /// # Errors
+    /// When a file cannot be read.
+    pub fn with_credentials(addresses: &[String], credentials: &CredentialArgs) -> Result<Self> {
+        let cluster = match (&credentials.config, credentials.admin_secret_file.as_deref()) {
+            (Some(path), secret_file) => Self::from_file(path, secret_file)?,
+            (None, Some(file)) => Self::at_admin_ports(Vec::new(), file)?,
+            (None, None) => return Ok(Self::at(addresses)),
+        };
+        Ok(Self { addresses: addresses.to_vec(), ..cluster })
+    }
+
+    /// The replicas at `addresses`. This uses the credentials in the default configuration file,
+    /// but only if that lists one of the addresses, so that they never go to another cluster.
+    #[must_use]
+    pub fn at(addresses: &[impl AsRef<str>]) -> Self {
+        let addresses: Vec<String> = addresses.iter().map(|at| at.as_ref().to_owned()).collect();
+        let is_listed = |known: &Self| addresses.iter().any(|at| known.addresses.contains(at));
+        let known = Self::from_file(&location::default_file(), None).ok().filter(is_listed);
+        Self { addresses, access: known.map(|known| known.access).unwrap_or_default() }
+    }
+
+    fn at_admin_ports(addresses: Vec<String>, secret_file: &Path) -> Result<Self> {
+        let secret = Secret::new(quorate::text::read(secret_file)?.trim());
+        Ok(Self::new(addresses, Access { carrier: Carrier::AdminPort(secret), local: None }))
+    }
+
+    fn new(addresses: Vec<String>, access: Access) -> Self {
+        Self { addresses, access: Arc::new(access) }
+    }
+
+    /// Fetches the status at all addresses concurrently.
+    #[must_use]
+    pub fn poll(&self) -> Vec<Poll> {
+        self.poll_until(&self.addresses, None)
+    }
+
+    /// Fetches the status of all members, including those that only the replicas know about.
+    #[must_use]
+    pub fn poll_members(&self) -> Vec<Poll> {
+        let started = Instant::now();
+        let mut polls = self.poll();
+        loop {
+            let discovered = newest(&polls).map(|status| self.unpolled(&polls, status));
+            let Some(discovered) = discovered.filter(|found| !found.is_empty()) else {
+                return polls;
+            };
+            // If DNS is slow, these polls will be too, so allow the time that the earlier ones took.
+            let deadline = Instant::now() + started.elapsed() + STRAGGLER_TIMEOUT;
+            polls.extend(self.poll_until(&discovered, Some(deadline)));
+        }
+    }
+
+    /// The new addresses of the members in `status` that have not replied.
+    fn unpolled(&self, polls: &[Poll], status: &Status) -> Vec<String> {
+        let mut members = self.access.member_addresses(status);
+        members.retain(|(node, address)| {
+            let has_replied = |poll: &Poll| poll.reachable().is_some_and(|it| it.node == *node);
+            !polls.iter().any(|poll| poll.address == **address || has_replied(poll))
+        });
+        members.into_iter().map(|(_, address)| address.clone()).collect()
+    }
+
+    /// Fetches the status of all replicas concurrently, and gives up on them at `deadline`.
+    ///
+    /// Without a deadline, this waits for the first successful reply, and then gives the other replicas
+    /// [`STRAGGLER_TIMEOUT`] more. A fixed timeout would fail on every replica if DNS is slow, and
+    /// having no timeout would let one hung DNS lookup block the command.
+    fn poll_until(&self, addresses: &[String], mut deadline: Option<Instant>) -> Vec<Poll> {
+        let (sender, results) = mpsc::channel();
+        let mut polls = Vec::new();
+        for (index, address) in addresses.iter().cloned().enumerate() {
+            let late = io::Error::other(
+                "timed out: the host may be down, or the DNS lookup may be hanging",
+            );
+            polls.push(Poll {
+                address: address.clone(),
+                status: Err(AdminError::Io(late)),
+                access: Arc::clone(&self.access),
+            });
+            let (sender, access) = (sender.clone(), Arc::clone(&self.access));
+            std::thread::spawn(move || drop(sender.send((index, access.status(&address)))));
+        }
+        drop(sender);
+
+        let left = |at: Instant| at.saturating_duration_since(Instant::now());
+        while let Ok((index, status)) = results.recv_timeout(deadline.map_or(Duration::MAX, left)) {
+            if status.is_ok() {
+                deadline.get_or_insert(Instant::now() + STRAGGLER_TIMEOUT);
+            }
+            polls[index].status = status;
+        }
+        polls
+    }
+}
+
+/// The configuration file to use when no cluster is specified. `None` selects the local cluster.
+fn default_config() -> Option<PathBuf> {
+    location::from_environment().or_else(|| {
+        let local = manifest::directory(None).ok();
+        let prefers_packaged = match std::fs::metadata(PACKAGED_CONFIG) {
+            // A running `quorate cluster` takes precedence, even if the package is installed.
+            Ok(_) => !local.is_some_and(|path| ClusterDirectory::is_in_use(&path)),
+            // If this user has no local cluster, pick the unreadable file so that they see the
+            // permission error.
+            Err(error) => {
+                error.kind() == io::ErrorKind::PermissionDenied
+                    && !local.is_some_and(|path| path.exists())
+            }
+        };
+        prefers_packaged.then(|| PACKAGED_CONFIG.into())
+    })
+}

@@ -1,0 +1,191 @@
+//! Carries out a [`Request`] on a replica.
+
+use super::{Backup, Error, Reply, Request, TIME_AHEAD_MS_MIN};
+use crate::members::{INIT_GRACE, Initialized, MemberChange, ReconfigurationError};
+use crate::status::{RoleName, Status};
+use crate::{Failure, Handle, NodeId, Reason};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Longer timeouts are cut to this, so that no deadline overflows.
+const TIMEOUT_MAX: Duration = Duration::from_hours(365 * 24);
+/// How often a replica publishes its status.
+const STATUS_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a new cluster has to elect a leader and to activate its version.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Carries out `request` on `replica`, and waits up to `timeout` for its outcome.
+///
+/// This checks no credentials. It must run in a tokio runtime that has timers enabled. Dropping the
+/// future cancels an `Init` or a `ChangeMember`, and leaves other work running.
+///
+/// # Errors
+/// See [`Error`].
+pub async fn execute(
+    replica: &Handle,
+    request: Request,
+    timeout: Duration,
+) -> Result<Reply, Error> {
+    let timeout = timeout.min(TIMEOUT_MAX);
+    let deadline = Instant::now() + timeout;
+    let timed = &replica.with_timeout(timeout);
+    match request {
+        Request::Status => Ok(Reply::Status(Box::new(replica.report()))),
+        Request::Health => Ok(Reply::Status(Box::new(replica.health().await?))),
+        Request::Init { skip_grace } => init(replica, skip_grace, timeout).await,
+        Request::ChangeMember(change) => change_member(timed, change).await,
+        Request::Transfer { to } => transfer(timed, to).await,
+        Request::Activate { version } => match timed.activate(version).await {
+            // The operator must know for certain that a rollback is still possible.
+            Err(Failure::Rejected(reason)) => Err(Error::Rejected(reason.to_string())),
+            outcome => Ok(outcome.map(|()| Reply::Done)?),
+        },
+        Request::Checkpoint => match timeout_at(deadline, replica.checkpoint()).await {
+            Ok(outcome) => Ok(Reply::Checkpoint(outcome?)),
+            Err(_) => Err(Error::InProgress("the checkpoint is still being written".into())),
+        },
+        Request::Rebuild => rebuild(replica, deadline).await,
+        Request::ResetTime => reset_time(replica, deadline).await,
+        Request::Backup => Ok(Reply::Backup(Backup::start(replica))),
+        Request::BackupStored => {
+            replica.record_backup();
+            Ok(Reply::Done)
+        }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        use Reason::{Busy, NoLeader, NotInitialized, NotTransferred, Restoring, TimedOut};
+        match failure {
+            Failure::Unknown(reason)
+            | Failure::Rejected(
+                reason @ (Busy
+                | NoLeader
+                | NotInitialized(_)
+                | NotTransferred(_)
+                | Restoring
+                | TimedOut
+                | Reason::TimeNotReset),
+            ) => Self::TryAgain(reason.to_string()),
+            Failure::Rejected(reason) => Self::Rejected(reason.to_string()),
+        }
+    }
+}
+
+async fn init(replica: &Handle, skip_grace: bool, timeout: Duration) -> Result<Reply, Error> {
+    let grace = if skip_grace { Duration::ZERO } else { INIT_GRACE };
+    let Initialized { cluster, is_new, .. } = replica.init_with(grace, grace + timeout).await?;
+    let status = replica.status();
+    let versions = status.supported_versions;
+    if is_new && status.application_version.max(versions.oldest) < versions.newest {
+        // A new cluster has no earlier release to roll back to, so it should have all commands. If
+        // this fails, `quorate status` tells the operator to activate them.
+        let _ = replica.with_timeout(ACTIVATION_TIMEOUT).activate(versions.newest).await;
+    }
+    Ok(Reply::Initialized { cluster, is_new })
+}
+
+/// Retrying a change is always safe, so this only rejects it if the request itself is wrong.
+async fn change_member(replica: &Handle, change: MemberChange) -> Result<Reply, Error> {
+    let reason = match replica.change_member(change).await {
+        Ok(configuration) => return Ok(Reply::Configuration(configuration.id)),
+        Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => reason,
+    };
+    match reason {
+        Reason::Members(ReconfigurationError::Unchanged) => Ok(Reply::Unchanged),
+        Reason::Members(
+            ReconfigurationError::Invalid(_)
+            | ReconfigurationError::ProtocolTooOld { .. }
+            | ReconfigurationError::UnsupportedVersion { .. }
+            | ReconfigurationError::QuorumUnavailable { .. },
+        )
+        | Reason::NotMember(_)
+        | Reason::AlreadyVoter(_)
+        | Reason::InvalidAddress(_)
+        | Reason::AddressTaken { .. }
+        | Reason::VoterAbsent(_) => Err(Error::Rejected(reason.to_string())),
+        _ => Err(Error::TryAgain(reason.to_string())),
+    }
+}
+
+/// The status of `replica`, if it is the leader.
+fn leader_status(replica: &Handle) -> Result<Status, Error> {
+    let status = replica.status();
+    match status.leader {
+        _ if status.role == RoleName::Leader => Ok(status),
+        Some(leader) if leader != status.node => Err(Error::NotLeader(leader)),
+        _ => Err(Failure::Rejected(Reason::NoLeader).into()),
+    }
+}
+
+async fn transfer(replica: &Handle, to: Option<NodeId>) -> Result<Reply, Error> {
+    let status = leader_status(replica)?;
+    if to == Some(status.node) {
+        // This replica may have been deposed without knowing it.
+        replica.barrier().await?;
+        return confirm_successor(replica.leader().unwrap_or(status.node), to);
+    }
+    if let Some((to, members)) = to.zip(status.configuration)
+        && members.voters.iter().all(|voter| voter.node != to)
+    {
+        let kind = if members.names(to) { "voter" } else { "member" };
+        let reason = format!("replica {to} is not a {kind}, so it cannot become the leader");
+        return Err(Error::Rejected(reason));
+    }
+    confirm_successor(replica.transfer(to).await?, to)
+}
+
+fn confirm_successor(leader: NodeId, wanted: Option<NodeId>) -> Result<Reply, Error> {
+    match wanted {
+        Some(wanted) if wanted != leader => Err(Error::TryAgain(format!(
+            "replica {leader} was elected instead of replica {wanted}"
+        ))),
+        _ => Ok(Reply::Leader(leader)),
+    }
+}
+
+async fn rebuild(replica: &Handle, deadline: Instant) -> Result<Reply, Error> {
+    let before = replica.status().checkpoints.received;
+    replica.rebuild().await?;
+    loop {
+        sleep(STATUS_INTERVAL).await;
+        let status = replica.status();
+        if !status.diverged {
+            return Ok(Reply::Rebuilt(status.checkpoints.newest_slot));
+        }
+        if replica.is_stopped() {
+            return Err(Failure::Unknown(Reason::Stopped).into());
+        }
+        if Instant::now() >= deadline {
+            return Err(Error::InProgress(format!(
+                "{} checkpoint(s) were received from peers. Replica {} reports: {}",
+                status.checkpoints.received.saturating_sub(before),
+                status.node,
+                status.problem.map(|problem| problem.with_hint()).unwrap_or_default()
+            )));
+        }
+    }
+}
+
+async fn reset_time(replica: &Handle, deadline: Instant) -> Result<Reply, Error> {
+    let before = leader_status(replica)?;
+    if before.time_skew_ms < TIME_AHEAD_MS_MIN {
+        return Ok(Reply::Done);
+    }
+    replica.reset_time().await?;
+    loop {
+        sleep(STATUS_INTERVAL).await;
+        let status = replica.status();
+        if status.ballot != before.ballot || status.role != RoleName::Leader || replica.is_stopped()
+        {
+            return Err(Error::TryAgain("the leader changed, so the reset may be lost".into()));
+        }
+        if status.time_skew_ms < TIME_AHEAD_MS_MIN {
+            return Ok(Reply::Done);
+        }
+        if Instant::now() >= deadline {
+            return Err(Error::InProgress("replicated time is still ahead of the clocks".into()));
+        }
+    }
+}
