@@ -76,7 +76,7 @@ impl Database {
         connection.execute_batch(setup)?;
         for name in FORBIDDEN_FUNCTIONS.split(' ') {
             let text = format!("{name}() is not deterministic; use a literal value instead");
-            let refuse = move |_: &rusqlite::functions::Context| Err::<u8, _>(refusal(&text));
+            let refuse = move |_: &mut rusqlite::functions::Context| Err::<u8, _>(refusal(&text));
             connection.create_scalar_function(name, -1, FunctionFlags::SQLITE_UTF8, refuse)?;
         }
 
