@@ -190,7 +190,8 @@ fn read_product_code(path: &Path, code: &mut String) {
 #[test]
 fn the_troubleshooting_page_quotes_real_messages() {
     let mut code = String::new();
-    let crates = "consensus ffi pmem-log quorate replica server transport-rdma transport-tcp";
+    let crates =
+        "consensus ffi pmem-log quorate quorate-cli replica server transport-rdma transport-tcp";
     for name in crates.split(' ') {
         read_product_code(&Path::new(ROOT).join(name), &mut code);
     }
