@@ -70,6 +70,11 @@ const STATUS_DELAY: Duration = Duration::from_millis(100);
 pub trait Router: Send + Sync + 'static {
     /// Returns the replica for the shard that the client asked for. Errors are sent to the client.
     fn route(&self, shard: Option<u16>) -> Result<Handle, RouteError>;
+
+    /// The replica whose health and metrics include the port. A port that shards share has none.
+    fn owner(&self) -> Option<Handle> {
+        None
+    }
 }
 
 /// Why no replica can serve a client's connection.
@@ -97,6 +102,10 @@ impl Router for Handle {
             None => Ok(self.clone()),
             Some(_) => Err(RouteError::NotSharded),
         }
+    }
+
+    fn owner(&self) -> Option<Handle> {
+        Some(self.clone())
     }
 }
 
@@ -203,8 +212,7 @@ impl Listener {
         let address = listener.local_addr()?;
 
         let port = Port::new(Box::new(router), guard, streams.as_ref().map(StreamPort::offer));
-        // A port that several shards share belongs to none of them.
-        let report = Arc::clone(&port.traffic).report_to(port.router.route(None).ok());
+        let report = Arc::clone(&port.traffic).report_to(port.router.owner());
         let spawner = Spawner::of(streams.as_ref());
         let stream_tasks = spawner.clone().run();
         let mut balancer = Balancer::default();
