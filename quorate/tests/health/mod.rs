@@ -3,7 +3,7 @@
 mod monitoring;
 
 use quorate::status::{Problem, Severity, Verdict};
-use quorate::{Client, ClientOptions, Failure, Handle, NodeId, Reason, Replica};
+use quorate::{Builder, Client, ClientOptions, Failure, Handle, NodeId, Reason, Replica};
 use quorate_rig::machines::Counter;
 use quorate_rig::{TIMEOUT, peers_of};
 use quorate_support::network::MemoryNetwork;
@@ -29,16 +29,18 @@ impl Cluster {
     }
 
     fn of(count: u16) -> Self {
+        Self::with(count, |builder| builder.clients("127.0.0.1:0").client_threads(1))
+    }
+
+    fn with(count: u16, adjust: fn(Builder) -> Builder) -> Self {
         let (root, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(1));
         let start = |node: u16| {
             let peers: Vec<_> = (1..=count).filter(|it| *it != node).map(NodeId).collect();
-            Replica::builder(node)
+            adjust(Replica::builder(node))
                 .members((1..=count).map(|node| format!("host-{node}:7101")))
                 .transport(Box::new(network.endpoint(NodeId(node), &peers)))
                 .directory(root.path().join(node.to_string()))
                 .segment_bytes(1 << 20)
-                .clients("127.0.0.1:0")
-                .client_threads(1)
                 .monitoring("127.0.0.1:0")
                 .start(Counter::default())
                 .unwrap()
@@ -208,6 +210,23 @@ fn any_loss_of_the_log_stops_writes() {
         let outcome = cluster.handle(1).propose(b"add").wait();
         assert_eq!(outcome, Err(Failure::Rejected(Reason::NotDurable)));
     }
+}
+
+/// Nothing examines the directory while the replica sleeps.
+#[test]
+fn sleeping_replica_checks_before_it_writes() {
+    let quiesce = |it: Builder| it.adjust(|it| it.unstable.quiesce_after_heartbeats = 2);
+    let cluster = Cluster::with(1, quiesce);
+    let steps = || cluster.handle(1).status().counters.steps;
+    wait("the replica to sleep", || {
+        let before = steps();
+        std::thread::sleep(BRIEF);
+        (steps() == before).then_some(())
+    });
+
+    fs::remove_dir_all(cluster.directory(1)).unwrap();
+    let outcome = cluster.handle(1).propose(b"add").wait();
+    assert_eq!(outcome, Err(Failure::Rejected(Reason::NotDurable)));
 }
 
 #[test]

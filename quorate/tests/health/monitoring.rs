@@ -113,6 +113,13 @@ fn application_adds_problems_and_metrics() {
 }
 
 #[test]
+fn member_without_clients_shows_its_peer_address() {
+    let cluster = Cluster::with(1, |builder| builder);
+    let member = r#"quorate_member_info{member="1",kind="voter",address="host-1:7101"} 1"#;
+    wait("the member", || shows(&cluster.replica(1).metrics(), &[member]));
+}
+
+#[test]
 fn client_port_is_counted() {
     let replica = Replica::builder(1)
         .members(["127.0.0.1:0"])

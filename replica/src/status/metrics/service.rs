@@ -42,8 +42,10 @@ pub(super) fn topology(page: &mut Page, status: &Status) {
         "quorate_member_info",
         "Always 1; one series for each member of the cluster.",
         members.map(|(node, kind)| {
-            let address = status.client_addresses().find(|(member, _)| *member == node);
-            let address = label_value(address.map_or("", |(_, address)| address));
+            let client = status.client_addresses().find(|(member, _)| *member == node);
+            let peer = || status.addresses.iter().find(|it| it.node == node).map(|it| &*it.peer);
+            let address =
+                label_value(client.map(|(_, it)| it.as_str()).or_else(peer).unwrap_or_default());
             (format!("member=\"{node}\",kind=\"{kind}\",address=\"{address}\""), 1.0)
         }),
     );
