@@ -490,7 +490,7 @@ fn an_overwritten_secret_makes_a_restart_unsafe_but_an_added_one_does_not() {
 #[ignore = "slow"]
 fn common_mistakes_get_a_next_step() {
     let cluster = Generated::start();
-    cluster.fail("status redis://localhost:1", "HOST:PORT, not a URL");
+    cluster.fail("status redis://localhost:1", "HOST:PORT, not as a URL");
     cluster.fail("serve --config cluster", "such as DIR/replica.toml");
     cluster.fail("member promote 9", "`quorate member list`");
     cluster.fail("backup nowhere/file", "directory exists and is writable");

@@ -37,10 +37,10 @@ pub fn run(args: &ClusterAddressArgs) -> Result<ExitCode> {
             status.node
         ),
     }
-    println!(
-        "replicated time was {} s ahead and now matches the clocks again. Every key keeps its \
-         remaining time to live",
-        ahead_ms / 1_000
-    );
+    // Any other service decides for itself what happens to its deadlines.
+    let has_keys = polls.iter().flat_map(|poll| &poll.status).any(|it| it.server.keys.is_some());
+    let keys = if has_keys { ". Every key keeps its remaining time to live" } else { "" };
+    let seconds = ahead_ms / 1_000;
+    println!("replicated time was {seconds} s ahead and now matches the clocks again{keys}");
     Ok(ExitCode::SUCCESS)
 }
