@@ -197,11 +197,8 @@ fn read_rdb(
         imported => imported?,
     };
 
-    if imported.skipped > 0 {
-        let mut list: String = imported.named.iter().map(|what| format!("  {what}\n")).collect();
-        if imported.skipped > imported.named.len() {
-            list += &format!("  and {} more\n", imported.skipped - imported.named.len());
-        }
+    if !imported.skipped.is_empty() {
+        let list: String = imported.skipped.iter().map(|what| format!("  {what}\n")).collect();
         if !args.skip_unsupported {
             bail!(
                 "these records are not supported:\n\

@@ -104,7 +104,7 @@ fn an_import_names_all_unsupported_records_and_keeps_the_others() {
         b"\xfe\x10\x00\x01d\x01v",
     ];
     let imported = import(&records, b"", u64::MAX).expect("readable");
-    assert_eq!((imported.store.len(), imported.skipped), (1, 5));
+    assert_eq!((imported.store.len(), imported.skipped.len()), (1, 5));
     let expected = [
         "a function library",
         "data from the module BAAAAAAAA",
@@ -112,7 +112,7 @@ fn an_import_names_all_unsupported_records_and_keeps_the_others() {
         "a hash with expiring fields (key \"h\")",
         "database 16 (key \"d\")",
     ];
-    assert_eq!(imported.named, expected);
+    assert_eq!(imported.skipped, expected);
     assert!(matches!(import(&[b"\x63\x01k", STRING], b"", u64::MAX), Err(Error::Unreadable(_))));
 }
 
@@ -132,7 +132,7 @@ fn an_import_accepts_a_transfer_mark_notes_an_append_only_base_and_is_limited_in
 fn a_stream_of_redis_8_is_imported_with_its_pending_entries() {
     let file = include_bytes!("../formats/fixtures/redis-8.8.rdb");
     let imported = rdb::import(&file[..], (Limits::default(), u64::MAX), [1, 2]).expect("valid");
-    let rdb::Imported { mut store, mut named, .. } = imported;
+    let rdb::Imported { mut store, skipped: mut named, .. } = imported;
     assert_eq!(run(&mut store, "xpending jobs g"), r#"*4 1 "1-1" "1-1" *1 *2 "ann" "1""#);
     assert_eq!(
         (run(&mut store, "xlen once"), run(&mut store, "hget plain f")),
@@ -147,6 +147,98 @@ fn a_stream_of_redis_8_is_imported_with_its_pending_entries() {
         "a stream with entries released by XNACK (key \"released\")",
     ];
     assert_eq!(named, expected);
+}
+
+/// Saved by Redis 8.8 after `HPERSIST`, with both encodings of hashes, and two arrays.
+#[test]
+fn hashes_without_deadlines_are_imported() {
+    let file = include_bytes!("../formats/fixtures/redis-8.8-persisted.rdb");
+    let imported = rdb::import(&file[..], (Limits::default(), u64::MAX), [1, 2]).expect("valid");
+    let rdb::Imported { mut store, mut skipped, .. } = imported;
+    for key in ["persisted", "persisted-large"] {
+        assert_eq!(run(&mut store, &format!("hmget {key} name token")), r#"*2 "a" "b""#);
+    }
+    for key in ["expired", "expired-large"] {
+        assert_eq!(run(&mut store, &format!("hkeys {key}")), r#"*1 "name""#);
+    }
+    assert_eq!(store.len(), 4);
+
+    skipped.sort();
+    let expected = [
+        "a hash with expiring fields (key \"expiring\")",
+        "a hash with expiring fields (key \"expiring-large\")",
+        "an array (key \"array\")",
+        "an array (key \"inserted\")",
+    ];
+    assert_eq!(skipped, expected);
+}
+
+#[test]
+fn deadlines_of_valkey_hashes() {
+    let field =
+        |name: u8, deadline_ms: i64| [&[1, name, 1, b'v'][..], &deadline_ms.to_le_bytes()].concat();
+    let file = [
+        &b"VALKEY080\xfa\x05ctime\xc0\x05"[..],
+        b"\x16\x04kept\x02",
+        &field(b'a', -1),
+        &field(b'b', 4_999),
+        b"\x16\x04gone\x01",
+        &field(b'a', 4_999),
+        b"\x16\x05later\x02",
+        &field(b'a', 5_000),
+        &field(b'b', -1),
+        b"\xff\0\0\0\0\0\0\0\0",
+    ];
+    let mut imported =
+        rdb::import(&file.concat()[..], (Limits::default(), u64::MAX), [1, 2]).expect("valid");
+    assert_eq!(run(&mut imported.store, "hgetall kept"), r#"Map(1) "a" "v""#);
+    assert_eq!(imported.store.len(), 1);
+    assert_eq!(imported.skipped, ["a hash with expiring fields (key \"later\")"]);
+}
+
+#[test]
+fn long_strings_are_skipped() {
+    let long = &[&[11][..], b"eleven byte"].concat()[..];
+    let compressed = b"\xc3\x05\x0b\x00x\xe0\x01\x00";
+    let file = [
+        &b"REDIS0014\x00\x05plain"[..],
+        long,
+        b"\x00\x03lzf",
+        compressed,
+        b"\x00",
+        long,
+        b"\x01v\x01\x04list\x01",
+        long,
+        b"\xff\0\0\0\0\0\0\0\0",
+    ];
+    let limits = Limits { max_reply_bytes: 10, ..Limits::default() };
+    let imported = rdb::import(&file.concat()[..], (limits, u64::MAX), [1, 2]).expect("valid");
+    let expected = [
+        "a string of more than 10 bytes (key \"plain\")",
+        "a string of more than 10 bytes (key \"lzf\")",
+        "a key of more than 10 bytes (key \"eleven byte\")",
+    ];
+    assert_eq!(imported.skipped, expected);
+    assert!(imported.store.contains(b"list"));
+}
+
+#[test]
+fn every_skipped_record_is_named() {
+    let metadata = b"\xf3\x01name\x02\x07\x00";
+    let imported = import(&[&b"\xf5\x04code".repeat(100), metadata, STRING], b"", u64::MAX);
+    assert!(imported.is_ok_and(|it| it.skipped.len() == 101 && it.store.contains(b"k")));
+}
+
+/// Replicas of an older release must get the same result from `RESTORE`.
+#[test]
+fn restore_refuses_the_encoding_with_deadlines() {
+    let mut payload = b"\x18\0\0\0\0\0\0\0\0\x01\x00\x01f\x01v\x0e\x00".to_vec();
+    payload.extend(crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Redis, &payload).to_le_bytes());
+    let args: OwnedArgs = [&b"k"[..], b"0", &payload].into_iter().collect();
+    let operation = OPERATIONS.iter().find(|it| it.name == "restore").expect("a command");
+    let restore = Command::Call { operation, seed: 1, args: Items::Args(args.args()) };
+    let reply = run(&mut Store::new(Limits::default()), &restore);
+    assert!(reply.contains("a hash with expiring fields is not supported"), "{reply}");
 }
 
 #[test]

@@ -21,6 +21,7 @@ type Result<T> = std::result::Result<T, Error>;
 /// Opens a listpack, a ziplist or an intset.
 type Open = fn(&[u8]) -> Option<(&[u8], TakeElement)>;
 
+pub(super) const EXPIRING_FIELDS: &str = "a hash with expiring fields";
 const INVALID_LIST: Error = Corrupt("a listpack, ziplist or intset is invalid");
 const INVALID_STREAM: Error = Corrupt("a stream is inconsistent");
 /// Work for decompressing or copying a byte.
@@ -46,19 +47,23 @@ pub(super) struct Decoder<R> {
 }
 
 /// The elements of a compact list.
-struct Elements<'a>(&'a [u8], TakeElement);
+pub(super) struct Elements<'a>(&'a [u8], TakeElement);
 
 impl<'a> Elements<'a> {
-    fn open(list: &'a [u8], open: Open) -> Result<Self> {
+    pub(super) fn open(list: &'a [u8], open: Open) -> Result<Self> {
         open(list).map(|(rest, take)| Self(rest, take)).ok_or(INVALID_LIST)
     }
 
-    fn text(&mut self) -> Result<Text<'a>> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn text(&mut self) -> Result<Text<'a>> {
         self.1(&mut self.0).ok_or(INVALID_LIST)
     }
 
     /// An integer. A negative one wraps around.
-    fn number(&mut self) -> Result<u64> {
+    pub(super) fn number(&mut self) -> Result<u64> {
         Ok(parse_integer(&self.text()?).ok_or(INVALID_LIST)? as u64)
     }
 }
@@ -210,7 +215,7 @@ impl<R: Read> Decoder<R> {
             }
             _ => return Err(Error::Unreadable(format!("RDB value type {tag}"))),
         }
-        Ok("a hash with expiring fields".into())
+        Ok(EXPIRING_FIELDS.into())
     }
 
     /// Skips a module's data and returns the name stored with it. Each item is tagged with its
@@ -221,9 +226,14 @@ impl<R: Read> Decoder<R> {
         // Nine letters of six bits each, and ten bits for a version.
         let id = self.length()?;
         let letter = |index: u32| char::from(LETTERS[(id >> (58 - 6 * index)) as usize % 64]);
+        self.skip_module_items()?;
+        Ok((0..9).map(letter).collect())
+    }
+
+    pub(super) fn skip_module_items(&mut self) -> Result<()> {
         loop {
             match self.length()? {
-                0 => return Ok((0..9).map(letter).collect()),
+                0 => return Ok(()),
                 1 | 2 => self.skip_lengths(1)?,
                 3 => drop(self.array::<4>()?),
                 4 => drop(self.array::<8>()?),
@@ -234,7 +244,13 @@ impl<R: Read> Decoder<R> {
     }
 
     /// Adds an element. `value` is used for hash fields, and `score` for sorted set members.
-    fn add(&mut self, to: &mut Collection, name: &[u8], value: &[u8], score: f64) -> Result<()> {
+    pub(super) fn add(
+        &mut self,
+        to: &mut Collection,
+        name: &[u8],
+        value: &[u8],
+        score: f64,
+    ) -> Result<()> {
         let changes = if to.kind == Kind::SortedSet { 2 } else { 1 };
         self.spend(changes * CHANGE_WORK + name.len() as u64)?;
         let is_valid = self.grow(to, |to| match to.kind {
@@ -252,7 +268,7 @@ impl<R: Read> Decoder<R> {
         }
     }
 
-    fn collection(&self, kind: Kind) -> Collection {
+    pub(super) fn collection(&self, kind: Kind) -> Collection {
         if self.dialect.is_valkey() { Collection::ordered(kind) } else { Collection::new(kind) }
     }
 
@@ -285,7 +301,7 @@ impl<R: Read> Decoder<R> {
     fn extend(&mut self, collection: &mut Collection, open: Open) -> Result<()> {
         let list = self.string()?;
         let mut elements = Elements::open(&list, open)?;
-        while !elements.0.is_empty() {
+        while !elements.is_empty() {
             let name = elements.text()?;
             let (value, score) = match collection.kind {
                 Kind::Hash => (elements.text()?, None),
@@ -323,7 +339,7 @@ impl<R: Read> Decoder<R> {
         Ok((u64::from_be_bytes(self.array()?), u64::from_be_bytes(self.array()?)))
     }
 
-    fn time_ms(&mut self) -> Result<u64> {
+    pub(super) fn time_ms(&mut self) -> Result<u64> {
         Ok(i64::from_le_bytes(self.array()?).max(0) as u64)
     }
 
@@ -391,7 +407,7 @@ impl<R: Read> Decoder<R> {
         // The 0 that ends the shared fields.
         elements.number()?;
 
-        while !elements.0.is_empty() {
+        while !elements.is_empty() {
             let flags = elements.number()?;
             let time = ((base >> 64) as u64).wrapping_add(elements.number()?);
             let id = (time, (base as u64).wrapping_add(elements.number()?));

@@ -8,17 +8,20 @@
 mod compact;
 mod decoder;
 mod encoder;
+mod values;
 
 use crate::data::collection::Collection;
 use crate::data::database::DATABASES;
 use crate::data::page::{NewValue, Value};
 use crate::dialect::Dialect;
 use crate::limits::budget::{Budget, Limits};
+use crate::number::parse_integer;
 use crate::store::Store;
 use crc_fast::{CrcAlgorithm, Digest};
 use decoder::Decoder;
 use encoder::Encoder;
 use std::io::{self, Read, Write};
+use values::Rules;
 
 const CRC: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
 
@@ -29,8 +32,6 @@ const VALKEY_VERSION: u16 = 80;
 /// The length of the hexadecimal marker at the end of a file that was sent with diskless
 /// replication, such as the output of `redis-cli --rdb -`.
 const TRANSFER_MARK_BYTES: usize = 40;
-/// The maximum number of skipped records that an import lists in its result.
-const NAMED_MAX: usize = 20;
 /// The length of the name and the version at the beginning of a file.
 pub const HEADER_BYTES: usize = 9;
 
@@ -82,7 +83,10 @@ mod tag {
     /// Redis 8.6 adds the IDs of idempotent producers, and 8.8 the entries that `XNACK` released.
     pub(super) const STREAM_4: u8 = 26;
     pub(super) const STREAM_5: u8 = 27;
+    pub(super) const ARRAY: u8 = 28;
 
+    /// What Redis modules have attached to the next key. Valkey uses the number for something else.
+    pub(super) const KEY_METADATA: u8 = 243;
     pub(super) const SLOT_INFO: u8 = 244;
     pub(super) const FUNCTION: u8 = 245;
     pub(super) const MODULE_DATA: u8 = 247;
@@ -181,10 +185,8 @@ pub fn version(header: &[u8]) -> Option<u16> {
 pub struct Imported {
     /// A store at time 0 that holds all supported records.
     pub store: Store,
-    /// The number of unsupported records that were skipped.
-    pub skipped: usize,
-    /// Descriptions of the first few skipped records, including their keys.
-    pub named: Vec<String>,
+    /// Descriptions of the unsupported records that were skipped, including their keys.
+    pub skipped: Vec<String>,
     /// Whether the file is the base file of an append-only directory. If so, the writes since the
     /// last rewrite are in other files.
     pub is_append_only_base: bool,
@@ -202,22 +204,22 @@ pub fn import(
     hash_key: [u64; 2],
 ) -> Result<Imported, Error> {
     let input = Checked { inner: input, digest: Digest::new(CRC) };
-    let bytes_max = string_bytes_max(limits);
     let mut decoder = Decoder {
         input,
         version: 0,
         dialect: Dialect::Valkey,
         work: u64::MAX,
         headroom: memory_max,
-        bytes_max,
+        // The longest element that a collection can hold.
+        bytes_max: u32::MAX as usize,
     };
     decoder.version = version(&decoder.array::<HEADER_BYTES>()?)
         .ok_or(Error::Corrupt("it does not start with an RDB header"))?;
 
     let store = Store::with_hash_key(limits, hash_key);
-    let mut imported =
-        Imported { store, skipped: 0, named: Vec::new(), is_append_only_base: false };
-    imported.read_records(&mut decoder, memory_max)?;
+    let mut imported = Imported { store, skipped: Vec::new(), is_append_only_base: false };
+    let rules = Rules { string_bytes_max: string_bytes_max(limits), saved_ms: 0 };
+    imported.read_records(&mut decoder, rules, memory_max)?;
     imported.store.select(0);
 
     // Files have had a checksum since version 5. It is 0 with `rdbchecksum no`.
@@ -237,16 +239,10 @@ pub fn import(
 }
 
 impl Imported {
-    fn skip(&mut self, what: String) {
-        self.skipped += 1;
-        if self.named.len() < NAMED_MAX {
-            self.named.push(what);
-        }
-    }
-
     fn read_records(
         &mut self,
         decoder: &mut Decoder<impl Read>,
+        mut rules: Rules,
         memory_max: u64,
     ) -> Result<(), Error> {
         let mut database = 0;
@@ -260,8 +256,12 @@ impl Imported {
                     deadline_ms = Some(1_000 * i64::from(i32::from_le_bytes(decoder.array()?)));
                 }
                 tag::AUXILIARY => {
-                    let field = (decoder.string()?, decoder.string()?);
-                    self.is_append_only_base |= field.0 == b"aof-base" && field.1 != b"0";
+                    let (name, value) = (decoder.string()?, decoder.string()?);
+                    self.is_append_only_base |= name == b"aof-base" && value != b"0";
+                    if name == b"ctime" {
+                        let seconds = parse_integer(&value).unwrap_or(0).max(0) as u64;
+                        rules.saved_ms = seconds.saturating_mul(1_000);
+                    }
                 }
                 tag::FREQUENCY => drop(decoder.byte()?),
                 tag::IDLE => decoder.skip_lengths(1)?,
@@ -269,16 +269,24 @@ impl Imported {
                 tag::SLOT_INFO => decoder.skip_lengths(3)?,
                 tag::FUNCTION => {
                     decoder.string()?;
-                    self.skip("a function library".into());
+                    self.skipped.push("a function library".into());
                 }
                 tag::MODULE_DATA => {
-                    self.skip(format!("data from the module {}", decoder.module()?))
+                    self.skipped.push(format!("data from the module {}", decoder.module()?))
+                }
+                tag::KEY_METADATA if decoder.version < VALKEY_VERSION => {
+                    for _ in 0..decoder.length()? {
+                        // The class of the metadata.
+                        decoder.array::<4>()?;
+                        decoder.skip_module_items()?;
+                    }
+                    self.skipped.push("data that a module has attached to a key".into());
                 }
                 tag => {
                     // The decoder accounts for a value while it is being built. Between values,
                     // resynchronize with what the store actually kept.
                     decoder.headroom = memory_max.saturating_sub(self.store.memory_bytes() as u64);
-                    self.read_key(decoder, tag, database, deadline_ms.take())?;
+                    self.read_key(decoder, rules, tag, database, deadline_ms.take())?;
                 }
             }
         }
@@ -287,14 +295,15 @@ impl Imported {
     fn read_key(
         &mut self,
         decoder: &mut Decoder<impl Read>,
+        rules: Rules,
         tag: u8,
         database: u64,
         deadline_ms: Option<i64>,
     ) -> Result<(), Error> {
         let key = decoder.string()?;
-        decoder.reserve(key.len())?;
         let named = |what| format!("{what} (key \"{}\")", key[..key.len().min(128)].escape_ascii());
-        let value = match decoder.value(tag) {
+        let value = decoder.imported_value(tag, rules);
+        let value = match value.and_then(|it| rules.check_length("a key", &key).map(|()| it)) {
             Ok(_) if database >= DATABASES.into() => Err(format!("database {database}")),
             Ok(value) => Ok(value),
             Err(Error::Unsupported(what)) => Err(what),
@@ -303,9 +312,10 @@ impl Imported {
         };
 
         match value {
-            Err(what) => self.skip(named(what)),
+            Err(what) => self.skipped.push(named(what)),
             Ok(None) => {}
             Ok(Some(value)) => {
+                decoder.reserve(key.len())?;
                 self.store.select(database as u8);
                 if self.store.contains(&key) {
                     return Err(Error::Corrupt("a key occurs twice"));
@@ -434,8 +444,8 @@ pub(crate) fn load(
     value?.ok_or(Error::Corrupt("a key holds a collection without elements, which is not valid"))
 }
 
-/// The maximum string length in a file or payload. Clients could only read a longer string while
-/// the store has plenty of headroom.
+/// The maximum length of a string in a payload, and of a key or string value in a file. Clients
+/// could only read a longer string while the store has plenty of headroom.
 fn string_bytes_max(limits: Limits) -> usize {
     limits.max_reply_bytes.min(64 << 20)
 }
