@@ -175,19 +175,21 @@ pub struct Spec {
 
 /// Whether an ACL rule may refer to this command and, if given, this subcommand.
 pub fn exists(command: &str, subcommand: Option<&str>) -> bool {
-    // ACL files written for Redis commonly deny these commands, so we accept the names. Any other
-    // unknown name is an error, because it could be a misspelled denial. `CLUSTER` is listed
-    // because its row lacks the subcommands that such files mention.
-    const ONLY_IN_REDIS: &str = "bgrewriteaof bgsave cluster debug failover function lastsave \
-                                 latency migrate module monitor object psync replconf replicaof \
-                                 save shutdown slaveof swapdb sync";
+    // ACL files written for Redis or Valkey may name their other commands and subcommands, or those
+    // of their modules. Any other name is an error, because it could be a misspelled denial.
+    // `CLUSTER` is listed because its row lacks the subcommands that such files mention.
+    const ONLY_IN_REDIS: &str = include_str!("only_in_redis.txt");
+    const MODULES: &str = "_ft bf cf cms ft json search tdigest timeseries topk ts";
 
     let checked_late = late_subcommands(command);
-    let has = |names: &str, name| names.split_whitespace().any(|known| known == name);
+    let has = |names: &str, name: &str| names.split_whitespace().any(|known| known == name);
     let is_known = |name| {
-        has(checked_late, name) || subcommands(command).iter().any(|(known, _)| *known == name)
+        has(checked_late, name)
+            || has(ONLY_IN_REDIS, &format!("{command}|{name}"))
+            || subcommands(command).iter().any(|(known, _)| *known == name)
     };
     has(ONLY_IN_REDIS, command)
+        || command.split_once('.').is_some_and(|(module, _)| has(MODULES, module))
         || lookup(command.as_bytes()).is_some() && subcommand.is_none_or(is_known)
 }
 

@@ -77,6 +77,15 @@ pub enum RuleError {
         "read-only and write-only key patterns are not supported. Use ~PATTERN, which grants both"
     )]
     ReadWritePattern,
+    #[error(
+        "a user cannot be restricted to some databases. Remove the rule to allow all of them, or \
+         restrict the user with ~PATTERN"
+    )]
+    Databases,
+    #[error("selectors are not supported. Create a separate user for each set of permissions")]
+    Selector,
+    #[error("roles are not supported. Give the role's rules to each of its users")]
+    Roles,
     #[error("unknown category. Use one of: @all, @{}", category::NAMES.join(", @"))]
     UnknownCategory,
     #[error("Quorate has no such command or subcommand. Check the spelling, or remove the rule")]

@@ -21,6 +21,8 @@
 //! than the file. The revocation is then *pending* until all peers have the same users.
 
 mod error;
+#[cfg(test)]
+mod file_tests;
 pub(crate) mod permissions;
 
 pub use error::{RuleError, UsersError};
@@ -83,7 +85,7 @@ impl User {
 
     /// Applies one rule to the user, such as `on`, `>password` or `+@read`.
     fn apply(&mut self, rule: &str, exists: CommandExists) -> Result<(), RuleError> {
-        match rule {
+        match rule.to_ascii_lowercase().as_str() {
             "on" => self.is_enabled = true,
             "off" => self.is_enabled = false,
             "nopass" => {
@@ -99,9 +101,19 @@ impl User {
             "resetkeys" => self.permissions.keys = Patterns::default(),
             "allchannels" => self.permissions.channels.add("*"),
             "resetchannels" => self.permissions.channels = Patterns::default(),
-            // Redis 7's `ACL SAVE` writes this rule. We always validate payloads, so it has no
-            // effect.
-            "sanitize-payload" => {}
+            // These have no effect, because we always validate payloads, and a user is never
+            // restricted to some databases, and has no selectors or roles.
+            "sanitize-payload"
+            | "skip-sanitize-payload"
+            | "alldbs"
+            | "clearselectors"
+            | "resetroles" => {}
+            "resetdbs" => return Err(RuleError::Databases),
+            word if word.starts_with("db=") => return Err(RuleError::Databases),
+            word if word.starts_with("role=") => return Err(RuleError::Roles),
+            word if word.starts_with("%rw~") || word.starts_with("%wr~") => {
+                self.apply_operator(&rule["%rw".len()..], exists)?;
+            }
             "allcommands" => self.apply("+@all", exists)?,
             "nocommands" => self.apply("-@all", exists)?,
             _ => self.apply_operator(rule, exists)?,
@@ -126,6 +138,7 @@ impl User {
                 return Ok(());
             }
             "%" => return Err(RuleError::ReadWritePattern),
+            "(" => return Err(RuleError::Selector),
             "+" | "-" => return self.permissions.add_rule(operator == "+", text, exists),
             _ => return Err(RuleError::Unknown),
         };
@@ -318,30 +331,26 @@ impl Users {
     fn parse_file(&self, exists: CommandExists) -> Result<UsersByName, UsersError> {
         let file = self.file()?;
         let name = file.display();
-        let text = std::fs::read_to_string(file)
+        let text = quorate::text::read(file)
             .map_err(|error| UsersError::Read { name: file.into(), error })?;
 
         let mut users = BTreeMap::new();
-        for (index, line) in text.lines().enumerate() {
+        for (index, line) in text.split(['\n', '\r']).enumerate() {
             let mut words = line.split_whitespace();
             let user = match words.next() {
                 None => continue,
                 Some(word) if word.starts_with('#') => continue,
-                Some("user") => words.next(),
+                Some(word) if word.eq_ignore_ascii_case("user") => words.next(),
                 Some(_) => None,
             };
             let place = format!("{name}:{}", index + 1);
             let mut user =
                 User::new(user.ok_or_else(|| UsersError::Syntax { place: place.clone() })?);
             for (number, rule) in (1..).zip(words) {
-                // Only quote command rules in the error. Any other word could be a password, even
-                // if it lacks the `>`.
-                let shown =
-                    if rule.starts_with(['+', '-']) { format!(" '{rule}'") } else { String::new() };
                 user.apply(rule, exists).map_err(|error| UsersError::RuleInFile {
                     place: place.clone(),
                     number,
-                    shown,
+                    shown: quoted(rule),
                     error,
                 })?;
             }
@@ -531,6 +540,18 @@ impl Users {
         self.file_digest.store(digest(&users), Ordering::Relaxed);
         Ok(())
     }
+}
+
+/// The part of a rule that an error may quote. An unknown word could be a password, even if it
+/// lacks the `>`.
+fn quoted(rule: &str) -> String {
+    if rule.starts_with(['+', '-']) || rule.eq_ignore_ascii_case("resetdbs") {
+        return format!(" '{rule}'");
+    }
+    let start =
+        |prefix: &&str| rule.get(..prefix.len()).filter(|it| it.eq_ignore_ascii_case(prefix));
+    let prefixes = ["db=", "role=", "%R~", "%W~", "(", "#", "!", "~", "&"];
+    prefixes.iter().find_map(start).map_or_default(|start| format!(" '{start}…'"))
 }
 
 /// Whether an ACL rule can only take access away.

@@ -17,6 +17,10 @@ use quorate_store::glob;
 /// Commands in these categories are always denied unless a rule allows them.
 const GUARDED: Categories = READ | WRITE | PUBSUB | SCRIPTING | ADMIN;
 
+/// The categories of Redis 8 and Valkey's modules, in which Quorate has no commands.
+const EMPTY_CATEGORIES: [&str; 9] =
+    ["@array", "@bloom", "@cms", "@cuckoo", "@json", "@search", "@tdigest", "@timeseries", "@topk"];
+
 const INFO: Call<'_> = Call { command: "info", argument: b"", categories: DANGEROUS | SLOW };
 
 /// Who may make a call that none of their rules mentions.
@@ -153,6 +157,9 @@ impl Permissions {
         exists: fn(&str, Option<&str>) -> bool,
     ) -> Result<(), RuleError> {
         let name = name.to_ascii_lowercase();
+        if EMPTY_CATEGORIES.contains(&&*name) {
+            return Ok(());
+        }
         let selector = if name == "@all" {
             Selector::All
         } else if let Some(name) = name.strip_prefix('@') {
