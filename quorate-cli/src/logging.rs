@@ -7,6 +7,8 @@
 //! The filter can change while the process runs, because a restart would destroy the evidence that
 //! the operator is looking for.
 
+mod filter;
+
 use crate::arguments::LogFormat;
 use anyhow::{Context, Result, anyhow};
 use quorate_resp::{AUDIT_TARGET, LogFilter};
@@ -18,7 +20,6 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tracing::Level;
-use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
@@ -30,11 +31,6 @@ use tracing_subscriber::{Registry, fmt, reload};
 const QUEUE_LINES: usize = 4096;
 /// Maximum time to wait for the queue to drain when the process or a thread exits.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The target of the span that identifies the replica.
-const SPAN_TARGET: &str = "quorate_replica::logging";
-const VALID_FILTER: &str = "a level (error, warn, info, debug or trace), or a filter such as \
-                            `quorate_replica=debug,warn`";
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 static FORMAT: OnceLock<LogFormat> = OnceLock::new();
@@ -120,44 +116,6 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
     }
 }
 
-/// Parses comma-separated filter directives. Modules that none of them covers log at `info`.
-///
-/// [`Targets`] alone would read an empty directive as the level `error`, a space as part of a
-/// module name, and a misspelled level as a module. Each would hide the lines that matter. It also
-/// accepts directives about fields, with which a client could override the one for the audit log.
-fn parse_filter(filter: &str) -> Option<Targets> {
-    let mut directives = vec!["info"];
-    for directive in filter.split(',').map(str::trim).filter(|it| !it.is_empty()) {
-        // Redis has its own names for the levels.
-        let directive = match directive.to_ascii_lowercase().as_str() {
-            "verbose" => "debug",
-            "notice" => "info",
-            "warning" => "warn",
-            "nothing" => "off",
-            _ => directive,
-        };
-        let is_level = |text: &str| !text.is_empty() && text.parse::<LevelFilter>().is_ok();
-        let is_module =
-            |text: &str| text.chars().all(|it| it.is_alphanumeric() || "_:".contains(it));
-        let is_valid = match directive.split_once('=') {
-            Some((module, level)) => is_module(module) && is_level(level),
-            None => {
-                is_level(directive) || (directive.starts_with("quorate") && is_module(directive))
-            }
-        };
-        if !is_valid {
-            return None;
-        }
-        directives.push(directive);
-    }
-    if directives.len() == 1 {
-        return None;
-    }
-    // A span that is disabled when the replica starts would stay disabled under any later filter.
-    let targets: Targets = directives.join(",").parse().ok()?;
-    Some(targets.with_target(SPAN_TARGET, Level::ERROR))
-}
-
 #[derive(Debug)]
 struct Filter {
     text: Mutex<String>,
@@ -171,15 +129,16 @@ impl LogFilter for Filter {
         self.text.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set(&self, filter: &str) -> Result<(), &'static str> {
-        let mut targets = parse_filter(filter).ok_or(VALID_FILTER)?;
+    fn set(&self, filter: &str) -> Result<(), String> {
+        let mut targets = filter::parse(filter)?;
         if self.is_audited {
             targets = targets.with_target(AUDIT_TARGET, Level::INFO);
         }
         let mut text = self.text.lock().unwrap_or_else(PoisonError::into_inner);
         filter.clone_into(&mut text);
         // This only fails once the subscriber is gone, and ours is global.
-        let _ = self.targets.reload(targets);
+        let _ = self.targets.reload(targets.clone());
+        filter::warn_of_modules(&targets);
         Ok(())
     }
 }
@@ -193,11 +152,11 @@ pub fn filter() -> Option<&'static dyn LogFilter> {
 /// Starts logging to standard error.
 ///
 /// # Errors
-/// When the filter is malformed, or the system cannot create a thread.
+/// When the filter is malformed or can match nothing, or the system cannot create a thread.
 pub fn start(filter: &str, format: LogFormat) -> Result<()> {
     FORMAT.get_or_init(|| format);
-    let targets = parse_filter(filter)
-        .ok_or_else(|| anyhow!("invalid filter in --log {filter}: it must be {VALID_FILTER}"))?;
+    let targets = filter::parse(filter)
+        .map_err(|expected| anyhow!("invalid filter in --log {filter}: it must be {expected}"))?;
     let queue = Queue::start(io::stderr()).context(
         "cannot start the logging thread (check the limits on threads and memory with `ulimit -a`)",
     )?;
@@ -205,8 +164,8 @@ pub fn start(filter: &str, format: LogFormat) -> Result<()> {
     std::panic::set_hook(Box::new(report_panic));
 
     let is_audited = targets.would_enable(AUDIT_TARGET, &Level::INFO);
-    let (layer, targets) = reload::Layer::new(targets);
-    FILTER.get_or_init(|| Filter { text: Mutex::new(filter.into()), targets, is_audited });
+    let (layer, handle) = reload::Layer::new(targets.clone());
+    FILTER.get_or_init(|| Filter { text: Mutex::new(filter.into()), targets: handle, is_audited });
 
     let filtered = tracing_subscriber::registry().with(layer);
     let logs = fmt::layer().with_writer(move || queue.clone()).log_internal_errors(false);
@@ -214,6 +173,7 @@ pub fn start(filter: &str, format: LogFormat) -> Result<()> {
         LogFormat::Text => filtered.with(logs.with_target(false).with_ansi(false)).init(),
         LogFormat::Json => filtered.with(logs.json().with_span_list(false)).init(),
     }
+    filter::warn_of_modules(&targets);
     Ok(())
 }
 
@@ -321,29 +281,5 @@ mod tests {
         let written = output.0.lock().expect("not poisoned");
         let written = String::from_utf8_lossy(&written);
         assert!(written.starts_with("line\n") && written.contains("log lines were dropped"));
-    }
-
-    #[test]
-    fn spaces_and_empty_directives_hide_no_lines() {
-        let targets = parse_filter("warn, quorate_replica=info,").unwrap();
-        assert!(targets.would_enable("quorate_server", &Level::WARN));
-        assert!(targets.would_enable("quorate_replica", &Level::INFO));
-        assert!(!targets.would_enable("quorate_server", &Level::INFO));
-    }
-
-    #[test]
-    fn other_modules_stay_at_info() {
-        let targets = parse_filter("quorate_replica=debug").unwrap();
-        assert!(targets.would_enable("quorate_server", &Level::INFO));
-        assert!(!targets.would_enable("quorate_server", &Level::DEBUG));
-    }
-
-    #[test]
-    fn malformed_filters_are_refused() {
-        for filter in [" ", "quorate=", "quorate =debug", "quorate_resp::audit[{message}]=off"] {
-            assert!(parse_filter(filter).is_none(), "{filter}");
-        }
-        assert!(parse_filter("debgu").is_none() && parse_filter("quorate=debgu").is_none());
-        assert!(parse_filter("WARNING").is_some() && parse_filter("quorate_replica").is_some());
     }
 }

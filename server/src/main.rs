@@ -61,7 +61,14 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
     // print their own results.
     let quiet =
         matches!(cli.command, Command::Doctor(_) | Command::BenchAgent) && cli.log == "info";
-    logging::start(if quiet { "error" } else { &cli.log }, cli.log_format)?;
+    let filter = if quiet { "error" } else { &cli.log };
+    logging::start(filter, cli.log_format)?;
+    // A variable that was set for another program must not silence the audit log.
+    if matches!(cli.command, Command::Serve(_) | Command::Cluster(_))
+        && std::env::var_os("RUST_LOG").is_some_and(|value| !value.is_empty() && value != filter)
+    {
+        tracing::warn!("RUST_LOG is ignored; set the log filter with --log");
+    }
     if let Some(error) = allocator_error {
         tracing::warn!(%error, "cannot tune the memory allocator; expect occasional latency \
              spikes. Check that /proc is mounted and that no sandbox blocks system calls");

@@ -57,6 +57,21 @@ fn client_cannot_silence_the_audit_log() {
 }
 
 #[test]
+fn filter_must_match_a_crate() {
+    let mut cluster = Cluster::prepare_of(1, "log-targets", "memory", |_| {});
+    cluster.start_all();
+    for filter in ["replica=debug", "quorate::replica=debug", "quorate_consensus=debug"] {
+        assert!(matches!(set_level(&cluster, 1, filter), Reply::Error(_)), "{filter}");
+        let output = quorate(&["--log", filter, "completions", "bash"]);
+        assert!(String::from_utf8_lossy(&output.stderr).contains("No log line"), "{filter}");
+    }
+    for filter in ["quorate=debug", "quorate_replica::node=warning", "quorate_resp::audit=info"] {
+        assert!(!matches!(set_level(&cluster, 1, filter), Reply::Error(_)), "{filter}");
+    }
+    cluster.wait("the warning", || cluster.logs().contains("names a module").then_some(()));
+}
+
+#[test]
 fn startup_errors_can_be_json() {
     for filter in ["off", "debgu"] {
         let arguments = ["--log-format=json", "--log", filter, "serve", "--config", "/missing"];

@@ -67,8 +67,8 @@ pub trait LogFilter: std::fmt::Debug + Sync {
     /// Replaces the filter.
     ///
     /// # Errors
-    /// If the filter is malformed, says what it should look like.
-    fn set(&self, filter: &str) -> Result<(), &'static str>;
+    /// If the filter is malformed or can match nothing, says what it should look like.
+    fn set(&self, filter: &str) -> Result<(), String>;
 }
 
 /// Size limits, which the cluster may change at any time. See [`crate::Backend::size_limits`].
