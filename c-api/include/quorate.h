@@ -181,10 +181,10 @@ typedef struct {
 //
 // A callback returns 0, an errno value, or the result of quorate_fail(). If `query`, `save`,
 // `freeze` or `snapshot` fails, only that request or checkpoint fails, so these must not change
-// the state. If `restore` fails, the replica tries an older checkpoint if it has one. Any other
-// failure makes quorate_start() fail, or takes the replica out of service until it restarts. If
-// `apply` gets an invalid command, write an error reply and return 0, because failing would stop
-// every replica.
+// the state. If `restore` fails, the replica retries a peer's snapshot after a pause, and at
+// startup tries an older checkpoint if it has one. Any other failure makes quorate_start() fail,
+// or takes the replica out of service until it restarts. If `apply` gets an invalid command, write
+// an error reply and return 0, because failing would stop every replica.
 //
 // Every release must treat a command exactly alike, including the text of an error reply. If a
 // release adds or changes a command, or changes what `save` or `commit` writes, raise

@@ -95,6 +95,16 @@ impl CheckpointReader {
         Ok(true)
     }
 
+    /// Verifies the next block without returning its contents. Returns whether there was one.
+    ///
+    /// # Errors
+    /// As for [`super::CheckpointStore::verify`].
+    pub fn skip_block(&mut self) -> Result<bool, CheckpointError> {
+        let is_loaded = self.load()?;
+        self.at = self.end;
+        Ok(is_loaded)
+    }
+
     pub(super) fn skip_to_end(&mut self) -> Result<(), CheckpointError> {
         while self.load()? {}
         Ok(())

@@ -50,7 +50,7 @@ use quorate_transport::Wake;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use image::IMAGE_PIECE_BYTES;
@@ -64,7 +64,8 @@ use worker::Worker;
 const READS_MAX: usize = 16;
 
 /// How long we keep a checkpoint after a peer last read from it, so that the peer does not have to
-/// start over. We keep the log after that checkpoint for just as long if the peer goes silent.
+/// start over. We keep the log after that checkpoint for just as long if the peer makes no
+/// progress.
 pub(crate) const READER_TIMEOUT: Nanos = Nanos::from_millis(30_000);
 
 /// Trimmed segments are removed at this multiple of the bandwidth limit. The resulting rate must be
@@ -80,9 +81,16 @@ pub(crate) enum Job {
     /// the replicas only compare their newest digests, and each view keeps an old state in memory.
     Digest { slot: Slot, format: u32, view: CheckpointView },
     /// Write blocks that a peer sent. Once the checkpoint is complete, the log up to its slot
-    /// becomes unusable. If `replaces_own` is set, so do this replica's other checkpoints. `count`
-    /// is the number of blocks in the peer's whole image.
-    Write { id: CheckpointId, count: u64, blocks: Bytes, replaces_own: bool, now: Nanos },
+    /// becomes unusable. If `replaces_own` is set, so do this replica's other checkpoints. The
+    /// peer's whole image has `count` blocks, and these start at block `first`.
+    Write {
+        id: CheckpointId,
+        first: u64,
+        count: u64,
+        blocks: Bytes,
+        replaces_own: bool,
+        now: Nanos,
+    },
     /// Serve this durable state machine snapshot to peers and backups.
     OpenSnapshot { preamble: Preamble, snapshot: Box<dyn Snapshot> },
     /// Drop the open snapshot.
@@ -106,14 +114,17 @@ pub(crate) enum Job {
     },
     /// Read blocks of the checkpoint at `slot` for a backup, starting at block number `first`.
     Export { slot: Slot, first: u64, reply: TimedReply, now: Nanos },
-    /// Restore the state machine from the newest valid checkpoint at or above `at_least`.
-    Restore { machine: Box<dyn AnyStateMachine>, at_least: Slot },
+    /// Restore the state machine from the newest valid checkpoint at or above `at_least`. If
+    /// `is_fetched` is set, a checkpoint that the state machine rejects is kept for a retry.
+    Restore { machine: Box<dyn AnyStateMachine>, at_least: Slot, is_fetched: bool },
 }
 
 /// Result of a [`Job`].
 pub(crate) enum Done {
     /// A checkpoint was taken, or failed.
     Taken(Result<Checkpoint, CheckpointError>),
+    /// The checkpoint in progress was abandoned in favor of a peer's.
+    Superseded,
     /// The digest of a state was computed.
     Digested(StateSample),
     /// Blocks were written. The result contains the checkpoint if it is now complete. Otherwise
@@ -193,6 +204,8 @@ struct Shared {
     /// Whether the queue has results. This lets most iterations skip the lock. It is written under
     /// the lock.
     has_results: AtomicBool,
+    /// See [`CheckpointSteps::restored_bytes`].
+    restored_bytes: AtomicU64,
     stopped: Condvar,
     wake: Arc<dyn Wake>,
 }
@@ -234,8 +247,8 @@ impl CheckpointSteps {
         let read = |found| read_head(&mut store.reader(found).ok()?).ok();
         let head = store.installed().iter().rev().find_map(read);
 
-        let (queue, has_results) = Default::default();
-        let shared = Arc::new(Shared { queue, has_results, stopped: Condvar::new(), wake });
+        let (queue, has_results, restored_bytes, stopped) = Default::default();
+        let shared = Arc::new(Shared { queue, has_results, restored_bytes, stopped, wake });
         let worker = Worker::new(store, purpose, Arc::clone(&shared));
         (Self { shared, worker: Arc::new(Mutex::new(worker)) }, head)
     }
@@ -263,6 +276,11 @@ impl CheckpointSteps {
     #[must_use]
     pub fn next_callback(&self) -> Option<Callback> {
         self.worker.lock().next_callback()
+    }
+
+    /// How much the running restore has read, first to verify its checkpoint and then to load it.
+    pub(crate) fn restored_bytes(&self) -> u64 {
+        self.shared.restored_bytes.load(Ordering::Relaxed)
     }
 
     /// Runs the worker on a thread whenever it has work, with this bandwidth limit (0 for none).

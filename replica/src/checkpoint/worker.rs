@@ -1,6 +1,8 @@
 //! The checkpoint worker's implementation of each job.
 
-use super::image::{IMAGE_PIECE_BYTES, read_head, read_preamble};
+mod restore;
+
+use super::image::{IMAGE_PIECE_BYTES, read_head};
 use super::snapshot::OpenSnapshot;
 use super::{Contents, Done, Head, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Source};
 use crate::checkpoint::view::{CheckpointView, Pieces};
@@ -9,8 +11,6 @@ use crate::state::callback::Callback;
 use crate::state::durable::Snapshot;
 use crate::state::guard::{discard, guard_io};
 use crate::state::state_digests::StateSample;
-use crate::state::state_machine::AnyStateMachine;
-use crate::state::version::UnsupportedVersion;
 use crate::status::CheckpointTaken;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::checksum;
@@ -19,15 +19,11 @@ use quorate_pmem_log::{
     BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId, CheckpointReceiver, CheckpointStore,
     CheckpointWriter, Finished,
 };
-use std::io::{self, BufReader};
+use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The maximum number of old checkpoints kept for readers. The most recently read ones are kept.
 const PINS_MAX: usize = 2;
-/// How long to wait before retrying a checkpoint read if the process is out of file descriptors or
-/// memory.
-const SHORTAGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A checkpoint that is being taken.
 struct Taking {
@@ -212,9 +208,9 @@ impl Worker {
                 self.scrub(slot, first);
                 0
             }
-            Job::Write { id, count, blocks, replaces_own, now } => {
+            Job::Write { id, first, count, blocks, replaces_own, now } => {
                 self.now = self.now.max(now);
-                let result = self.receive(id, count, &blocks, replaces_own);
+                let result = self.receive(id, first, count, &blocks, replaces_own);
                 let next = self.receiving.as_ref().map_or(0, CheckpointReceiver::next);
                 self.report(Done::Written { id, next, result });
                 blocks.len() as u64
@@ -247,8 +243,8 @@ impl Worker {
                 reply.send(blocks);
                 moved
             }
-            Job::Restore { machine, at_least } => {
-                self.restore(machine, at_least);
+            Job::Restore { machine, at_least, is_fetched } => {
+                self.restore(machine, at_least, is_fetched);
                 0
             }
         }
@@ -331,6 +327,7 @@ impl Worker {
     fn receive(
         &mut self,
         id: CheckpointId,
+        first: u64,
         count: u64,
         blocks: &[u8],
         replaces_own: bool,
@@ -358,6 +355,8 @@ impl Worker {
         let taken = match receiver.is_whole() {
             true => Ok(()),
             false if receiver.next() >= count => Err(CheckpointError::OtherImage { slot: id.slot }),
+            // These were requested before the transfer started over.
+            false if first > receiver.next() => Ok(()),
             false => receiver.take(blocks),
         };
         if let Err(error) = taken {
@@ -386,10 +385,7 @@ impl Worker {
         }
         if let Some(taking) = self.taking.take() {
             taking.writer.abandon();
-            let what =
-                "it was cancelled because the replica is fetching a peer's checkpoint instead"
-                    .into();
-            self.report(Done::Taken(Err(CheckpointError::Failed { what })));
+            self.report(Done::Superseded);
         }
         self.make_room();
         self.receiving = Some(self.store.receive(id)?);
@@ -634,89 +630,6 @@ impl Worker {
             }
         }
         slots
-    }
-
-    /// Restores the state machine from the newest valid checkpoint that it accepts.
-    fn restore(&mut self, mut machine: Box<dyn AnyStateMachine>, at_least: Slot) {
-        if self.snapshot.is_some() {
-            self.close_snapshot();
-        }
-        // The view would keep the old state in memory, and its digest would not match the new
-        // state.
-        self.digesting = None;
-        let mut result = Ok(None);
-        while let Some(checkpoint) = self.store.installed().last().copied()
-            && checkpoint.id.slot >= at_least
-        {
-            let slot = checkpoint.id.slot;
-            match self.store.verify(&checkpoint) {
-                Ok(()) => {}
-                Err(error @ CheckpointError::Full { .. }) => {
-                    tracing::warn!(%error, "cannot read the checkpoint; retrying");
-                    std::thread::sleep(SHORTAGE_RETRY_DELAY);
-                    self.shared.queue().jobs.push_back(Job::Restore { machine, at_least });
-                    return;
-                }
-                Err(error) => {
-                    tracing::error!(
-                        %error,
-                        "the checkpoint is corrupt or unreadable; trying an older one, if there is \
-                         any. Check the disk"
-                    );
-                    self.store.mark_corrupt(slot);
-                    continue;
-                }
-            }
-            match guard_io(|| self.load(machine.as_mut(), &checkpoint)) {
-                Ok(restored) => {
-                    result = Ok(Some(restored));
-                    break;
-                }
-                // An older checkpoint would only lead to the same version through the log.
-                Err(error) if UnsupportedVersion::within(&error).is_some() => {
-                    result = Err(error);
-                    break;
-                }
-                // The checkpoint is intact, and the next start needs it.
-                Err(error) if self.purpose == Purpose::Restarts => {
-                    result = Err(io::Error::other(format!(
-                        "cannot restore the checkpoint at slot {slot}: {error}"
-                    )));
-                    break;
-                }
-                Err(error) => {
-                    tracing::error!(
-                        %slot, %error,
-                        "the state machine cannot restore this checkpoint; trying an older one, if \
-                         there is any. Check that all replicas run compatible versions of the \
-                         state machine"
-                    );
-                    self.store.mark_corrupt(slot);
-                    result = Err(io::Error::other(format!(
-                        "cannot restore the checkpoint at slot {slot}: {error}"
-                    )));
-                }
-            }
-        }
-        self.report(Done::Restored { machine, result: Box::new(result) });
-    }
-
-    fn load(
-        &self,
-        machine: &mut dyn AnyStateMachine,
-        checkpoint: &Checkpoint,
-    ) -> io::Result<Preamble> {
-        let reader = self.store.reader(checkpoint).map_err(io::Error::other)?;
-        let mut image = BufReader::with_capacity(64 << 10, reader);
-        let preamble = read_preamble(&mut image)?;
-        if preamble.head.id != checkpoint.id {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the checkpoint is corrupt: its contents belong to another slot",
-            ));
-        }
-        preamble.restore(machine, &mut image)?;
-        Ok(preamble)
     }
 
     /// Publishes the store's new contents, and then the result.

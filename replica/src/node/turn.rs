@@ -116,7 +116,8 @@ impl Running<'_> {
         self.release_backlog();
         self.parts.checkpoints.limit_log(&mut self.parts.log);
         self.trim_volatile_log();
-        let Parts { throttle, log, checkpoints, env, links, .. } = self.parts;
+        let Parts { application, throttle, log, checkpoints, env, links, .. } = self.parts;
+        checkpoints.check_restore(application, now);
         throttle.update(self.core, links.peers(), log.get(), checkpoints, env);
         self.fetch_snapshot();
         self.record_log_start();

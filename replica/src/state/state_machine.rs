@@ -167,8 +167,9 @@ pub trait StateMachine: Send + 'static {
     /// `restore` again.
     ///
     /// # Errors
-    /// Return an error if you cannot read the checkpoint. The replica then tries an older one, and
-    /// stops voting if none can be restored.
+    /// Return an error if you cannot read the checkpoint. If it has just come from a peer, the
+    /// replica tries it again after a pause. At startup, the replica tries an older one, and stops
+    /// voting if none can be restored.
     fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()>;
 
     /// The application versions that this binary can run. The default is `1..=1`. The result must

@@ -169,6 +169,19 @@ pub enum Problem {
          retries automatically"
     )]
     SnapshotNotStored { cause: String },
+    #[error(
+        "this replica needs a peer's snapshot to catch up, but {cause}. It retries automatically, \
+         and serves no clients until then. If it keeps failing, check the state machine's restore \
+         code"
+    )]
+    SnapshotNotRestored { cause: String },
+    #[error(
+        "this replica keeps {} MiB more log than usual so that replica {peer} can catch up. Wait \
+         for it, or check its status, disk and network. Stopping or removing that replica also \
+         frees the space",
+        .bytes.div_ceil(1 << 20)
+    )]
+    LogHeld { peer: NodeId, bytes: u64 },
 
     #[error(
         "this replica has not joined a cluster yet{}. If it is a member that has lost its data, do \

@@ -109,7 +109,8 @@ fn a_checkpoint_in_memory_is_removed_before_the_next_one_unless_it_is_being_read
     let blocks = Bytes::new();
     let now = Nanos(0);
     assert!(
-        rig.begin(Job::Write { id: id(40), count: 1, blocks, replaces_own: false, now }).is_empty()
+        rig.begin(Job::Write { id: id(40), first: 0, count: 1, blocks, replaces_own: false, now })
+            .is_empty()
     );
 }
 
@@ -136,6 +137,7 @@ fn a_received_checkpoint_without_a_certificate_is_installed_after_a_crash() {
     let now = Nanos::from_millis(1);
     steps.submit(Job::Write {
         id: id(12),
+        first: 0,
         count: 1,
         blocks: blocks.into(),
         replaces_own: false,
@@ -159,7 +161,14 @@ fn oversized_transfer_writes_nothing() {
         let mut encoder = BlockEncoder::new(id(20), image_bytes);
         let blocks = encoder.blocks(0, BLOCK_BYTES, |_, _| Ok(())).unwrap().into();
         let count = encoder.count();
-        rig.begin(Job::Write { id: id(20), count, blocks, replaces_own: false, now: Nanos(0) });
+        rig.begin(Job::Write {
+            id: id(20),
+            first: 0,
+            count,
+            blocks,
+            replaces_own: false,
+            now: Nanos(0),
+        });
         let Some(Done::Written { next, result, .. }) = rig.0.poll() else { panic!("no result") };
         (next, result.err().map(|error| error.to_string()))
     };
@@ -167,4 +176,20 @@ fn oversized_transfer_writes_nothing() {
     assert!(next == 0 && error.unwrap().contains("MiB are free"));
     assert_eq!(rig.installed(), [10]);
     assert_eq!(send_first_block(1 << 20), (1, None));
+}
+
+#[test]
+fn transfer_causes_no_errors() {
+    let rig = Rig::new(2, Purpose::All);
+    rig.begin_taking(10, 0);
+    // A reply from the middle of an earlier attempt arrives first.
+    let mut encoder = BlockEncoder::new(id(20), 1 << 20);
+    encoder.blocks(0, BLOCK_BYTES, |_, _| Ok(())).unwrap();
+    let blocks = encoder.blocks(1, BLOCK_BYTES, |_, _| Ok(())).unwrap().into();
+    let count = encoder.count();
+    let job =
+        Job::Write { id: id(20), first: 1, count, blocks, replaces_own: false, now: Nanos(0) };
+    rig.0.worker.lock().run(job);
+    assert!(matches!(rig.0.poll(), Some(Done::Superseded)));
+    assert!(matches!(rig.0.poll(), Some(Done::Written { next: 0, result: Ok(None), .. })));
 }

@@ -91,6 +91,8 @@ pub(crate) struct Application {
     /// The last answer of [`crate::Internals::leader_eligible`], unless the state is
     /// unusable.
     leader_eligible: bool,
+    /// Why the last attempt to restore a peer's snapshot failed, until one succeeds.
+    pub(crate) restore_error: Option<String>,
 }
 
 impl Application {
@@ -123,6 +125,7 @@ impl Application {
             commands_end: 0,
             outdated: false,
             leader_eligible: true,
+            restore_error: None,
         }
     }
 
@@ -243,6 +246,9 @@ impl Application {
         };
         match self.state {
             State::Failed(_) | State::TooOld { .. } => self.failure().cloned(),
+            State::Idle(_) if let Some(cause) = self.restore_error.clone() => {
+                Some(Problem::SnapshotNotRestored { cause })
+            }
             State::Idle(_) => {
                 Some(Problem::FrontEndSlow { seconds: seconds_if_slow(self.unattended_since?)? })
             }
@@ -341,6 +347,7 @@ impl Application {
     pub(crate) fn check_eligibility(&mut self, env: &Environment, divergence: &Divergence) {
         self.leader_eligible = env.options.internal.leader_eligible.get()
             && !self.has_failed()
+            && self.restore_error.is_none()
             && divergence.is_trusted();
     }
 }

@@ -1,5 +1,6 @@
 //! [`Checkpoints`] decides when to take or restore a checkpoint, and how much log to keep.
 
+mod restore;
 mod retention;
 mod transfers;
 
@@ -16,13 +17,13 @@ use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{CheckpointSteps, Contents, Head, Job, Preamble, Source};
 use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
-use crate::node::application::Application;
 use crate::node::checkpoints::comparisons::ComparisonBudget;
 use crate::node::log::ReplicaLog;
 use crate::options::CheckpointPolicy;
 use crate::status::{CheckpointStatus, CheckpointTaken};
 use quorate_consensus::{Nanos, Paxos, PersistNumber, Slot};
 use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, Durability, Log};
+use restore::Restore;
 use std::sync::Arc;
 use std::{io, mem};
 
@@ -61,21 +62,6 @@ pub(super) struct Attempt {
     pub(super) membership: Option<MembershipSnapshot>,
     /// Its size at the last check, and since when it has had that size.
     progress: Option<(u64, Nanos)>,
-}
-
-/// The life cycle of a restore, which can overlap with the writing of an older checkpoint.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Restore {
-    Idle,
-    /// A task still has the state machine.
-    AwaitingMachine {
-        at_least: Slot,
-    },
-    /// The worker has the state machine, so no command or query runs.
-    Running,
-    /// An in-memory state machine could not be restored. This state is final, because the state
-    /// machine's contents are unknown.
-    Failed,
 }
 
 /// The input of [`Checkpoints::due`].
@@ -165,7 +151,7 @@ impl Checkpoints {
             worker,
             policy,
             phase: Phase::Idle,
-            restore: Restore::Idle,
+            restore: Restore::default(),
             storage: storage.map(Box::new),
             supported,
             log_from,
@@ -597,6 +583,20 @@ impl Checkpoints {
             }
         }
 
+        self.end_attempt()
+    }
+
+    /// Ends the checkpoint in progress, because a peer's is arriving. That is not a failure.
+    pub(super) fn on_superseded(&mut self, now: Nanos) {
+        tracing::info!("abandoned the checkpoint in progress to fetch a peer's");
+        self.space.on_checkpoint_ended(false);
+        self.retry_at = now + RETRY_DELAY;
+        let cause = "it was cancelled because the replica is fetching a peer's checkpoint instead";
+        let failure = Failure::Rejected(Reason::CheckpointFailed(cause.into()));
+        answer(&mut self.end_attempt().requests, &Err(failure));
+    }
+
+    fn end_attempt(&mut self) -> Attempt {
         match mem::take(&mut self.phase) {
             Phase::AwaitingLog { attempt, .. } | Phase::Writing(attempt) => attempt,
             // The state machine has panicked instead of returning a view.
@@ -640,53 +640,6 @@ impl Checkpoints {
             let reject =
                 |error: io::Error| Failure::Rejected(Reason::CheckpointFailed(error.to_string()));
             storage.on_opened(now, opened.map_err(reject));
-        }
-    }
-}
-
-/// Restoring a checkpoint.
-impl Checkpoints {
-    pub(crate) fn is_restoring(&self) -> bool {
-        matches!(self.restore, Restore::Running | Restore::Failed)
-    }
-
-    pub(crate) fn has_restore_failed(&self) -> bool {
-        self.restore == Restore::Failed
-    }
-
-    pub(super) fn on_restore_failed(&mut self) {
-        self.restore = Restore::Failed;
-    }
-
-    /// Whether a restore is running or waiting to start.
-    pub(super) fn will_restore(&self) -> bool {
-        self.restore != Restore::Idle
-    }
-
-    /// Moves the state machine to the worker, which restores the newest valid checkpoint at or
-    /// above `at_least`. If a task is running, this happens when it finishes.
-    pub(crate) fn restore(&mut self, application: &mut Application, at_least: Slot) {
-        let Some(machine) = application.take_for_restore() else {
-            self.restore = Restore::AwaitingMachine { at_least };
-            return;
-        };
-        self.restore = Restore::Running;
-        self.cancel_view();
-        self.worker.submit(Job::Restore { machine, at_least });
-    }
-
-    #[inline]
-    pub(crate) fn on_task_finished(&mut self, application: &mut Application) {
-        if let Restore::AwaitingMachine { at_least } = self.restore {
-            self.restore(application, at_least);
-        }
-    }
-
-    /// Ends the restore. `slot` is the restored checkpoint's slot, if there was one.
-    pub(super) fn end_restore(&mut self, slot: Option<Slot>) {
-        self.restore = Restore::Idle;
-        if let Some((storage, slot)) = self.storage.as_mut().zip(slot) {
-            storage.on_restored(slot);
         }
     }
 }

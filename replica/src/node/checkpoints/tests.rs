@@ -176,7 +176,7 @@ fn a_restore_postpones_the_checkpoint_that_a_peer_needs() {
         Slot(9),
     );
     assert!(!test.is_due(5, 0));
-    test.checkpoints.end_restore(None);
+    test.checkpoints.end_restore(None, test.now);
     assert!(test.is_due(5, 0));
 }
 
@@ -200,4 +200,40 @@ fn volatile_log_keeps_view_backlog() {
     assert_eq!(test.checkpoints.volatile_log_bytes_max(test.now), usual);
     test.checkpoints.on_nothing_to_send(NodeId(2), test.now);
     assert_eq!(test.checkpoints.volatile_log_bytes_max(test.now), usual + 5_000);
+}
+
+// Rule K10.
+#[test]
+fn silent_restore_gets_more_time_once_it_has_succeeded() {
+    let Fixture { mut checkpoints, .. } = Fixture::new();
+    let mut application =
+        Application::new(Box::new(Empty), Default::default(), &Buggify::default());
+    let stalls_at = |checkpoints: &Checkpoints, from: u64| {
+        (from..).find(|now| !checkpoints.is_restore_progressing(seconds(*now))).unwrap()
+    };
+
+    // The replica's own checkpoint is no catch-up.
+    checkpoints.restore(&mut application, Slot::ZERO);
+    assert_eq!(stalls_at(&checkpoints, 0), 0);
+    checkpoints.end_restore(Some(Slot(1)), seconds(100));
+
+    checkpoints.restore_fetched(&mut application, Slot(9), seconds(100));
+    assert_eq!(stalls_at(&checkpoints, 100), 130);
+    checkpoints.end_restore(Some(Slot(9)), seconds(200));
+
+    checkpoints.restore_fetched(&mut application, Slot(19), seconds(200));
+    assert_eq!(stalls_at(&checkpoints, 200), 400);
+}
+
+// Rule K10.
+#[test]
+fn only_reading_further_is_progress() {
+    let Fixture { mut checkpoints, .. } = Fixture::new();
+    let mut application =
+        Application::new(Box::new(Empty), Default::default(), &Buggify::default());
+    checkpoints.restore_fetched(&mut application, Slot(9), seconds(0));
+    for (now, bytes, is_progressing) in [(25, 100, true), (50, 200, true), (80, 200, false)] {
+        checkpoints.on_restore_read(bytes, seconds(now));
+        assert_eq!(checkpoints.is_restore_progressing(seconds(now)), is_progressing);
+    }
 }

@@ -35,9 +35,6 @@ use quorate_pmem_log::Log;
 const GRACE: Nanos = Nanos::from_millis(2_000);
 /// Progress counts as recent for this long.
 const RECENT: Nanos = Nanos::from_millis(3_000);
-/// A restore counts as progress for this long. It reports nothing until it finishes, so a state
-/// machine that hangs in `restore` would otherwise slow the cluster forever.
-const RESTORE_MAX: Nanos = Nanos::from_millis(30_000);
 /// A peer counts as absent once its newest row has been older than this for this long.
 const ABSENCE: Nanos = Nanos::from_millis(500);
 /// An account's maximum and initial credit.
@@ -49,9 +46,8 @@ const CAUGHT_UP_BYTES: u64 = 256 << 10;
 /// accounts.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
-    /// When this replica last received some of the data that it is missing.
-    received_at: Option<Nanos>,
-    /// When this replica last received such data, or last worked on restoring it.
+    /// When this replica last received some of the data that it is missing, or last made progress
+    /// in restoring it.
     progressed_at: Option<Nanos>,
     accounts: Vec<Account>,
     /// The peers that have stayed in contact since they were last caught up.
@@ -120,19 +116,9 @@ impl Pace {
 }
 
 impl Throttle {
-    /// This replica received values or blocks that it lacked.
+    /// This replica received values or blocks that it lacked, or is restoring them.
     pub(crate) fn on_own_progress(&mut self, now: Nanos) {
-        self.received_at = Some(now);
         self.progressed_at = Some(now);
-    }
-
-    /// Restoring a fetched checkpoint counts as catch-up progress, even though nothing arrives.
-    /// Restoring the replica's own checkpoint at startup does not, since it has not received
-    /// anything.
-    fn on_restoring(&mut self, now: Nanos) {
-        if self.received_at.is_some_and(|at| now.since(at) < RESTORE_MAX) {
-            self.progressed_at = Some(now);
-        }
     }
 
     /// Whether the rows of this replica carry [`RowFlags::CATCHING_UP`].
@@ -171,8 +157,8 @@ impl Throttle {
     ) {
         let now = env.now();
         let elapsed = now.since(std::mem::replace(&mut self.updated_at, now));
-        if checkpoints.is_restoring() {
-            self.on_restoring(now);
+        if checkpoints.is_restore_progressing(now) {
+            self.on_own_progress(now);
         }
         if !core.is_leader() || !env.options.unstable.slow_writes_for_catch_up {
             self.present.clear();
@@ -318,21 +304,6 @@ mod tests {
     #[test]
     fn a_batch_passes_each_second_while_a_peer_earns_nothing() {
         assert_eq!(rates(0, true, 0)[5..], [100_000; 5]);
-    }
-
-    // Rule K10.
-    #[test]
-    fn only_restoring_a_fetched_checkpoint_is_progress_and_not_forever() {
-        let mut throttle = Throttle::default();
-        let is_catching_up_at = |throttle: &mut Throttle, seconds: u64| {
-            throttle.on_restoring(Nanos::from_millis(1_000 * seconds));
-            throttle.is_catching_up(Nanos::from_millis(1_000 * seconds))
-        };
-        assert!(!is_catching_up_at(&mut throttle, 0));
-
-        throttle.on_own_progress(Nanos(0));
-        let until = (1..100).find(|seconds| !is_catching_up_at(&mut throttle, *seconds));
-        assert_eq!(until, Some(32));
     }
 
     // Rule K10.

@@ -3,7 +3,7 @@
 use crate::node::Phase;
 use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::Parts;
-use crate::status::{Availability, PeerStatus, Problem};
+use crate::status::{PeerStatus, Problem};
 use quorate_consensus::{Nanos, Paxos};
 use std::mem::discriminant;
 
@@ -45,6 +45,7 @@ impl Parts {
                 .or_else(|| self.outage_problem(core))
                 .or_else(|| leadership_problem(core))
                 .or_else(|| self.checkpoint_problem())
+                .or_else(|| self.retention_problem(core))
                 .or_else(|| self.throttle.slowed_for().map(|peer| Problem::WritesSlowed { peer }))
                 .or_else(|| self.scrub_problem())
                 .or_else(|| self.clock_problem())
@@ -110,11 +111,16 @@ impl Parts {
 
     /// Reports that the replica is unavailable when none of the known causes applies.
     fn outage_problem(&self, core: &Paxos) -> Option<Problem> {
-        if self.monitor.availability() != Availability::Unavailable {
-            return None;
+        let now = self.env.now();
+        let seconds = now.since(self.monitor.outage_began_at()?).0 / 1_000_000_000;
+        // When the cause has gone, it takes one more probe to end the outage. That wait is not a
+        // new problem, and the replica is not healthy yet either.
+        let silent_for = now.since(self.clients.sessions.local.silent_since().unwrap_or(now));
+        if silent_for < STALL_MAX
+            && let Some(cause) = self.metrics.problem.as_ref().filter(|it| !it.is_warning())
+        {
+            return Some(cause.clone());
         }
-        let since = self.clients.sessions.local.silent_since()?;
-        let seconds = self.env.now().since(since).0 / 1_000_000_000;
         Some(if core.leader().is_some() { Problem::NoReply { seconds } } else { Problem::NoLeader })
     }
 
@@ -125,6 +131,11 @@ impl Parts {
 
     fn checkpoint_problem(&self) -> Option<Problem> {
         Some(Problem::CheckpointFailed { cause: self.checkpoints.error()?.into() })
+    }
+
+    fn retention_problem(&self, core: &Paxos) -> Option<Problem> {
+        let (peer, bytes) = self.checkpoints.log_holder(self.log.get(), core.log_first())?;
+        Some(Problem::LogHeld { peer, bytes })
     }
 
     fn clock_problem(&self) -> Option<Problem> {
@@ -222,6 +233,7 @@ pub(crate) fn log_change(old: Option<&Problem>, new: Option<&Problem>) {
                 | FrontEndSlow { .. }
                 | NoCommit { .. }
                 | NoReply { .. }
+                | LogHeld { .. }
                 | WritesSlowed { .. }
                 | LeasesSuspended
                 | ClockSkew { .. }

@@ -88,6 +88,7 @@ impl Problem {
             | Self::VoterUnhealthy { node }
             | Self::VoterCutOff { node }
             | Self::PeerHandshakeFails { peer: node, .. }
+            | Self::LogHeld { peer: node, .. }
             | Self::WritesSlowed { peer: node }
             | Self::StatesDiffer { peer: node, .. }
             | Self::TransportFallback { peer: node, .. } => vec![*node],

@@ -49,6 +49,7 @@ impl Problem {
             LogUnreadable { .. }
             | ScrubFoundCorruption
             | CheckpointFailed { .. }
+            | LogHeld { .. }
             | WritesSlowed { .. }
             | LeasesSuspended
             | ClockSkew { .. }

@@ -140,23 +140,43 @@ impl Checkpoints {
         log: &Log,
         needed: Option<Slot>,
     ) -> Option<Slot> {
-        let installed = self.worker.summary().installed;
-        let oldest = installed.len().saturating_sub(self.policy.kept.max(1));
-        let below = installed.get(oldest)?.id.slot.next();
+        let below = self.slot_needed_by_checkpoints()?;
         let bytes = log.disk_bytes().saturating_sub(self.history.bytes());
         let has_space = bytes <= self.log_bytes_max(log) && !self.space.is_exhausted();
         Some(needed.filter(|_| has_space).map_or(below, |needed| below.min(needed)))
     }
 
-    /// The first slot that is needed by a peer catching up from a checkpoint.
-    pub(in crate::node::checkpoints) fn slot_needed_by_readers(
+    /// The first slot after the oldest checkpoint that we keep.
+    fn slot_needed_by_checkpoints(&self) -> Option<Slot> {
+        let installed = self.worker.summary().installed;
+        let oldest = installed.len().saturating_sub(self.policy.kept.max(1));
+        Some(installed.get(oldest)?.id.slot.next())
+    }
+
+    /// Decides which peers hold the log (rule K5). Returns whether one has stopped holding it.
+    pub(in crate::node::checkpoints) fn update_readers(
         &mut self,
         core: &Paxos,
         peers: impl Iterator<Item = NodeId>,
-    ) -> Option<Slot> {
-        let needed = self.readers.first_needed(core, peers, self.newest_slot());
+        now: Nanos,
+    ) -> bool {
+        self.readers.update(peers, |peer| core.peer_row(peer), self.newest_slot(), now)
+    }
+
+    /// The first slot that is needed by a peer catching up from a checkpoint.
+    pub(in crate::node::checkpoints) fn slot_needed_by_readers(&self) -> Option<Slot> {
+        let needed = self.readers.first_needed().map(|(slot, _)| slot);
         // While a backup reads the only snapshot, a peer cannot get a newer one.
         needed.into_iter().chain(self.snapshot_slot().map(Slot::next)).min()
+    }
+
+    /// The peer that holds the most log, and how many extra bytes that is, if they exceed the log's
+    /// usual size. `log_first` is the first slot that peers can read.
+    pub(crate) fn log_holder(&self, log: &Log, log_first: Slot) -> Option<(NodeId, u64)> {
+        let (needed, peer) = self.readers.first_needed().filter(|_| !self.policy.on_demand)?;
+        let end = self.slot_needed_by_checkpoints()?;
+        let bytes = log.bytes_between(needed.max(log_first).min(end), end);
+        (bytes > self.policy.usual_log_bytes().max(self.newest_bytes())).then_some((peer, bytes))
     }
 
     /// Stops keeping the log for peers. Returns whether any of it was kept.

@@ -89,7 +89,7 @@ impl Checkpoints {
         if let Some(storage) = &mut self.storage {
             storage.on_read(now, peer, slot, sent);
         }
-        self.readers.on_read(peer, slot);
+        self.readers.on_read(peer, slot, sent, now);
     }
 
     /// Reads the checkpoint at `slot` for a backup, starting at block `first`.

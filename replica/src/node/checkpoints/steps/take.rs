@@ -279,6 +279,7 @@ impl Running<'_> {
             busy = true;
             match done {
                 Done::Taken(taken) => self.on_taken(taken),
+                Done::Superseded => self.parts.checkpoints.on_superseded(self.parts.env.now()),
                 Done::Digested(sample) => {
                     self.parts.divergence.digests.states.on_computed(sample, self.parts.env.now());
                 }
@@ -329,36 +330,47 @@ impl Running<'_> {
         machine: Box<dyn AnyStateMachine>,
         result: io::Result<Option<Preamble>>,
     ) {
+        let now = self.parts.env.now();
         if let Err(error) = &result {
             if let Some(unsupported) = UnsupportedVersion::within(error) {
                 self.parts.application.change(|state| state.machine = machine);
-                self.parts.checkpoints.end_restore(None);
+                self.parts.checkpoints.end_restore(None, now);
                 return self.parts.fail_application(Problem::UnsupportedVersion(unsupported));
             }
             if self.parts.checkpoints.storage().is_some() {
                 // No method is called after an error.
                 discard(machine);
-                self.parts.checkpoints.end_restore(None);
+                self.parts.checkpoints.end_restore(None, now);
                 let cause = error.to_string();
                 return self.parts.fail_application(Problem::StorageFailed { cause });
             }
         }
 
         self.parts.application.change(|state| state.machine = machine);
+        let has_failed_before = self.parts.application.restore_error.take().is_some();
         match result {
             Ok(Some(restored)) => self.adopt(restored),
+            Ok(None) if has_failed_before => {
+                self.give_up_restore("the snapshot was lost after a failed attempt to restore it");
+            }
             // There is no valid checkpoint, and the state machine is unchanged. Either the log goes
             // back to the first slot, or we will fetch a checkpoint from a peer.
-            Ok(None) => self.parts.checkpoints.end_restore(None),
-            // The state may be half restored. We never end the restore, so that no task can see it.
-            Err(error) => {
-                // If the log failed first, that remains the problem to report.
-                if !self.parts.log.has_failed() {
-                    self.parts.checkpoints.on_restore_failed();
-                }
-                self.leave_quorum(&error.to_string());
+            Ok(None) => self.parts.checkpoints.end_restore(None, now),
+            Err(error) if self.parts.checkpoints.retry_restore(now) => {
+                tracing::error!(%error, "cannot restore a peer's snapshot; retrying later");
+                self.parts.application.restore_error = Some(error.to_string());
             }
+            Err(error) => self.give_up_restore(&error.to_string()),
         }
+    }
+
+    /// The state may be half restored. We never end the restore, so that no task can see it.
+    fn give_up_restore(&mut self, cause: &str) {
+        // If the log failed first, that remains the problem to report.
+        if !self.parts.log.has_failed() {
+            self.parts.checkpoints.on_restore_failed();
+        }
+        self.leave_quorum(cause);
     }
 
     fn adopt(&mut self, restored: Preamble) {
@@ -367,7 +379,7 @@ impl Running<'_> {
         let sessions = restored.sessions.len();
         tracing::info!(%slot, sessions, "state restored from a checkpoint");
 
-        self.parts.checkpoints.end_restore(Some(slot));
+        self.parts.checkpoints.end_restore(Some(slot), self.parts.env.now());
         self.parts.checkpoints.on_time_known(&head);
         self.parts.application.change(|state| state.resume(restored));
         self.parts.env.shared.publish_limit(head.limit);

@@ -229,6 +229,7 @@ impl Running<'_> {
         let replaces_own = self.parts.divergence.agreement == Agreement::Rebuilding;
         self.parts.checkpoints.worker().submit(Job::Write {
             id,
+            first,
             count: blocks,
             blocks: bytes,
             replaces_own,
@@ -256,8 +257,9 @@ impl Running<'_> {
         let is_behind = self.core.applied_slot() < slot;
         let is_replacement = self.parts.divergence.on_checkpoint_received();
         if (is_behind || is_replacement) && !self.parts.checkpoints.will_restore() {
-            self.parts.application.on_snapshot_received();
-            self.parts.checkpoints.restore(&mut self.parts.application, slot);
+            let Parts { application, checkpoints, env, .. } = self.parts;
+            application.on_snapshot_received();
+            checkpoints.restore_fetched(application, slot, env.now());
         }
     }
 }

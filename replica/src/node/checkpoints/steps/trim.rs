@@ -35,9 +35,12 @@ impl Running<'_> {
         }
     }
 
-    /// Frees the disk space that the next checkpoint may need (rule K15).
+    /// Frees the disk space that the next checkpoint may need (rule K15), and the log that a peer
+    /// no longer holds (rule K5).
     pub(crate) fn preserve_space(&mut self) {
-        if self.parts.checkpoints.free_space(self.parts.log.get(), self.parts.env.now()) {
+        let Parts { checkpoints, env, links, log, .. } = self.parts;
+        let is_released = checkpoints.update_readers(self.core, links.peers(), env.now());
+        if checkpoints.free_space(log.get(), env.now()) || is_released {
             self.trim_log();
         }
     }
@@ -52,8 +55,9 @@ impl Running<'_> {
     /// Removes the part of the log that no checkpoint needs. Within limits, it keeps what a peer
     /// that is fetching a checkpoint will need.
     pub(crate) fn trim_log(&mut self) {
-        let needed =
-            self.parts.checkpoints.slot_needed_by_readers(self.core, self.parts.links.peers());
+        let Parts { checkpoints, env, links, .. } = self.parts;
+        checkpoints.update_readers(self.core, links.peers(), env.now());
+        let needed = checkpoints.slot_needed_by_readers();
         self.trim_keeping_from(needed);
     }
 
