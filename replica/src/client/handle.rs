@@ -2,10 +2,12 @@
 
 use crate::client::batches::{JOINING_BYTES_MAX, SharedBatches};
 use crate::client::commands::{Commands, LENGTH_BYTES_MAX, item_bytes};
+use crate::client::consistency::Consistency;
 use crate::client::operations::Operation;
 use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
 use crate::client::pending::{Pending, PendingReplies, ReplySender};
-use crate::client::request::{BatchKey, Body, Consistency, Queries, Request, Shared, Terms};
+use crate::client::request::{BatchKey, Body, Queries, Request, Terms};
+use crate::client::shared::Shared;
 use crate::client::subscription::Subscription;
 use crate::client::view::{Reader, View};
 use crate::clock;

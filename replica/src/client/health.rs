@@ -2,7 +2,7 @@
 
 use crate::client::handle::Handle;
 use crate::client::health_check::Checks;
-use crate::client::request::Shared;
+use crate::client::shared::Shared;
 use crate::clock;
 use crate::status::metrics::{Page, process, service};
 use crate::status::{Problem, Report, ServiceInfo, Severity, Status};

@@ -3,7 +3,7 @@
 use crate::client::handle::Handle;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::Pending;
-use crate::client::request::EpochState;
+use crate::client::shared::EpochState;
 use quorate_consensus::Ballot;
 use std::sync::atomic::Ordering;
 

@@ -8,18 +8,23 @@
 pub(crate) mod absences;
 pub(crate) mod admin;
 pub(crate) mod batches;
+pub(crate) mod callers;
 pub(crate) mod commands;
 pub(crate) mod completion;
+pub(crate) mod consistency;
 pub(crate) mod deadlines;
 pub(crate) mod handle;
 pub(crate) mod health;
 mod health_check;
 pub(crate) mod leadership;
 pub(crate) mod local_client;
+pub(crate) mod notification;
 pub(crate) mod operations;
 pub(crate) mod outcome;
 pub(crate) mod pending;
+pub(crate) mod quota;
 pub(crate) mod request;
+pub(crate) mod shared;
 pub(crate) mod subscription;
 pub(crate) mod view;
 

@@ -1,6 +1,6 @@
 //! [`Subscription`], a stream of a replica's notifications.
 
-use crate::client::request::Notification;
+use crate::client::notification::Notification;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 
@@ -35,7 +35,7 @@ impl Subscription {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::request::NOTIFICATIONS_MAX;
+    use crate::client::notification::NOTIFICATIONS_MAX;
     use quorate_consensus::Slot;
     use std::task::{Context, Poll, Waker};
     use tokio::sync::broadcast::Sender;

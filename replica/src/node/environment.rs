@@ -1,6 +1,6 @@
 //! The context that every event loop step may read: the options and the clock.
 
-use crate::client::request::Shared;
+use crate::client::shared::Shared;
 use crate::clock::{self, CLOCK_JUMP_NANOS, Clock};
 use crate::options::NodeOptions;
 use quorate_consensus::Nanos;

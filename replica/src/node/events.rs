@@ -1,8 +1,8 @@
 //! Handles messages from peers and notices from the consensus core, once the replica has joined a
 //! cluster.
 
+use crate::client::notification::Notification;
 use crate::client::outcome::Reason;
-use crate::client::request::Notification;
 use crate::node::parts::Running;
 use crate::state::digests::Sample;
 use crate::state::state_digests::{Standing, StateSample};

@@ -3,7 +3,7 @@
 use super::environment::Environment;
 use super::log::ReplicaLog;
 use super::status::report::{Metrics, initial_status};
-use crate::client::request::Shared;
+use crate::client::shared::Shared;
 use crate::options::NodeOptions;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{

@@ -27,6 +27,7 @@ mod requests;
 mod retirement;
 mod startup;
 mod status;
+mod time;
 mod turn;
 
 pub use application::Task;
@@ -38,7 +39,7 @@ use crate::checkpoint::CheckpointSteps;
 use crate::client::handle::Handle;
 use crate::client::local_client::LocalClient;
 use crate::client::outcome::Reason;
-use crate::client::request::Shared;
+use crate::client::shared::Shared;
 use crate::clock::Clock;
 use crate::links::Scope;
 use crate::options::NodeOptions;

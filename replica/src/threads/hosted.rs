@@ -2,7 +2,7 @@
 
 use super::driver::Replicas;
 use crate::client::local_client::LocalClient;
-use crate::client::request::Shared;
+use crate::client::shared::Shared;
 use crate::clock::Clock;
 use crate::node::{Node, Task, Turn};
 use quorate_transport::Wake;

@@ -24,7 +24,7 @@ pub(super) struct Machine {
     pub(super) value: Value,
     pub(super) outcomes: Vec<GroupOutcome>,
     pub(super) reads: ReadTask,
-    /// See [`crate::client::request::Shared::clock_start`].
+    /// See [`crate::client::shared::Shared::clock_start`].
     pub(super) clock_start: Option<Instant>,
     /// The state after the applied value, if that starts a comparison (rule D4).
     pub(super) compared: Option<CheckpointView>,

@@ -8,6 +8,7 @@ use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::{Parts, Running};
 use crate::options::nanos;
 use crate::state::digests::Sample;
+use quorate_consensus::batch::CompareStates;
 use quorate_consensus::{Ballot, Incarnation, Nanos, NodeId, Slot};
 use quorate_pmem_log::{Diverged, Durability};
 
@@ -23,6 +24,38 @@ impl Parts {
 }
 
 impl Running<'_> {
+    /// Sends the command that makes all replicas compare their states, if it is due (rule D4).
+    pub(crate) fn request_comparison(&mut self) {
+        let now = self.parts.env.now();
+        let Parts { application, checkpoints, divergence, .. } = self.parts;
+        let states = &mut divergence.digests.states;
+        if !states.is_request_due(now) {
+            return;
+        }
+
+        // Rule D4. All replicas take their views at once, so our own view must first show what that
+        // costs. Only a replica that is out of service needs the comparison at any price.
+        if states.diverged_at().is_none() && states.yielded_at().is_none() {
+            let budget = &checkpoints.comparisons;
+            if checkpoints.awaits_view()
+                || budget.may_be_outdated(self.core.applied_slot(), application.is_idle())
+            {
+                return;
+            }
+            if !budget.allows_comparison() {
+                tracing::info!(
+                    "leaving the comparison of the replicas' entire states to a later checkpoint, \
+                     because it blocks commands on all of them at once. To compare more often, \
+                     make the state machine's `checkpoint` return in less than 250 ms"
+                );
+                return states.on_requested(now);
+            }
+        }
+        if self.send_control(CompareStates.to_group()) {
+            self.parts.divergence.digests.states.on_requested(now);
+        }
+    }
+
     /// Sends this replica's digests if they are due, and acts on the result of the comparison.
     pub(crate) fn exchange_digests(&mut self) {
         // Replicas that replay wrongly in the same way must not outvote one that is right.

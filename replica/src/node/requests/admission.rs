@@ -2,11 +2,12 @@
 //! Membership changes, leadership transfers and changes to the command size limit are carried out
 //! here.
 
+use crate::client::consistency::Consistency;
 use crate::client::deadlines::TimedReply;
 use crate::client::operations::{Initialized, Operation};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
-use crate::client::request::{Body, Consistency, Queries, Request, Terms};
+use crate::client::request::{Body, Queries, Request, Terms};
 use crate::client::view::Reader;
 use crate::node::parts::{Parts, Running};
 use crate::node::requests::command_limit::LimitRequest;

@@ -5,11 +5,14 @@
 //! `Handle`. A request that fails here has had no effect, so it always fails as `Rejected`.
 
 use crate::client::batches::CallerBatch;
+use crate::client::callers::Callers;
 use crate::client::completion::Completer;
-use crate::client::local_client::{Callers, LocalClient};
+use crate::client::local_client::LocalClient;
 use crate::client::operations::{Init, Operation};
 use crate::client::outcome::Reason;
-use crate::client::request::{BatchKey, Body, Quota, Request, Shared};
+use crate::client::quota::Quota;
+use crate::client::request::{BatchKey, Body, Request};
+use crate::client::shared::Shared;
 use crate::identity::unnamed::UNVERSIONED_ACTIVATION;
 use crate::node::requests::sessions::{Expiry, Sessions, parse_group};
 use crate::state::guard::guard;
@@ -348,8 +351,9 @@ impl Inbox {
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
+    use crate::client::consistency::Consistency;
     use crate::client::outcome::Failure;
-    use crate::client::request::{Consistency, Queries, Terms};
+    use crate::client::request::{Queries, Terms};
     use crate::node::requests::sessions::fixtures::{self, Outcome, expiry};
 
     const HEALTHY: Conditions = Conditions {

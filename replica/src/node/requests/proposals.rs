@@ -8,33 +8,12 @@ use crate::node::parts::{Parts, Running};
 use crate::node::requests::batcher::Allowance;
 use crate::node::requests::sessions::{Moment, Route};
 use bytes::Bytes;
-use quorate_consensus::batch::{CommandLimit, CompareStates, NewCluster, groups_are_whole};
+use quorate_consensus::batch::{CommandLimit, NewCluster, groups_are_whole};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Message, Nanos, NodeId, Value};
 use std::sync::atomic::Ordering;
 
 impl Running<'_> {
-    /// Adjusts replicated time based on the newest applied timestamp and the voters' wall clocks.
-    #[cold]
-    #[inline(never)]
-    pub(crate) fn adjust_time(&mut self) {
-        let Parts { links, env, application, time, .. } = self.parts;
-        links.compare_clocks(env.now());
-        let offset = |node| {
-            let is_own = node == env.options.internal.node;
-            if is_own { Some(env.clock.offset()) } else { links.clock_offset(node) }
-        };
-        let voters = self.core.configurations().latest().voters.iter();
-        let clocks = voters.map(|member| offset(member.node));
-        time.follow_reset(application.summary().set_back_ms);
-        time.adjust(env.now(), application.summary().time_ms, clocks);
-
-        let stamp_ms = time.at(env.now());
-        env.shared.stamp_ms.store(stamp_ms, Ordering::Relaxed);
-        let earlier_ms = application.summary().set_back_ms + env.now().0 / 1_000_000;
-        env.shared.time_at_start_ms.store(stamp_ms.saturating_sub(earlier_ms), Ordering::Relaxed);
-    }
-
     /// Proposes waiting commands, or forwards them to the leader.
     #[inline(never)]
     pub(crate) fn send_commands(&mut self) {
@@ -58,38 +37,6 @@ impl Running<'_> {
         }
         let message = Message::Forward { groups };
         self.core.request_target().is_some_and(|to| self.parts.links.send(to, &message).is_ok())
-    }
-
-    /// Sends the command that makes all replicas compare their states, if it is due (rule D4).
-    pub(crate) fn request_comparison(&mut self) {
-        let now = self.parts.env.now();
-        let Parts { application, checkpoints, divergence, .. } = self.parts;
-        let states = &mut divergence.digests.states;
-        if !states.is_request_due(now) {
-            return;
-        }
-
-        // Rule D4. All replicas take their views at once, so our own view must first show what that
-        // costs. Only a replica that is out of service needs the comparison at any price.
-        if states.diverged_at().is_none() && states.yielded_at().is_none() {
-            let budget = &checkpoints.comparisons;
-            if checkpoints.awaits_view()
-                || budget.may_be_outdated(self.core.applied_slot(), application.is_idle())
-            {
-                return;
-            }
-            if !budget.allows_comparison() {
-                tracing::info!(
-                    "leaving the comparison of the replicas' entire states to a later checkpoint, \
-                     because it blocks commands on all of them at once. To compare more often, \
-                     make the state machine's `checkpoint` return in less than 250 ms"
-                );
-                return states.on_requested(now);
-            }
-        }
-        if self.send_control(CompareStates.to_group()) {
-            self.parts.divergence.digests.states.on_requested(now);
-        }
     }
 
     /// Handles commands that a follower has forwarded. If we drop any, the follower's probe will

@@ -6,7 +6,7 @@ mod first_round;
 
 use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
 use crate::client::outcome::Reason;
-use crate::client::request::Shared;
+use crate::client::shared::Shared;
 use crate::links::{LinkOptions, Links};
 use crate::node::application::Application;
 use crate::node::checkpoints::Checkpoints;

@@ -1,6 +1,6 @@
 //! Builds and publishes the replica's status.
 
-use crate::client::request::Notification;
+use crate::client::notification::Notification;
 use crate::logging::RateLimits;
 use crate::node::environment::Environment;
 use crate::node::requests::members::completed;

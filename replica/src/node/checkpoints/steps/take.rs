@@ -3,8 +3,8 @@
 use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Contents, Done, Job, Preamble};
 use crate::client::deadlines::TimedReply;
+use crate::client::notification::Notification;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::request::Notification;
 use crate::node::checkpoints::stagger::{Peer, Situation, Urgency};
 use crate::node::checkpoints::state::{Attempt, Observation};
 use crate::node::checkpoints::storage::{MembershipSnapshot, answer};

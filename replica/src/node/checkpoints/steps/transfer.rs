@@ -2,7 +2,7 @@
 //! to peers.
 
 use crate::checkpoint::Job;
-use crate::client::request::Notification;
+use crate::client::notification::Notification;
 use crate::node::checkpoints::fetch::{Need, Sources, Timeouts};
 use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::{Parts, Running};

@@ -14,9 +14,9 @@
 //! command that opens the session is applied, everything earlier has been applied too.
 
 use super::local::LocalSession;
-use crate::client::local_client::Callers;
+use crate::client::callers::Callers;
 use crate::client::outcome::Reason;
-use crate::client::request::EpochState;
+use crate::client::shared::EpochState;
 use quorate_consensus::{Ballot, Nanos, prng};
 use tokio::sync::watch;
 

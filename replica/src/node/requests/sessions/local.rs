@@ -33,8 +33,8 @@
 
 use super::expiry::{Expiry, Moment};
 use super::window::{command_window, window_bytes};
+use crate::client::callers::Callers;
 use crate::client::commands::HEADROOM_BYTES;
-use crate::client::local_client::Callers;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{Proposal, Terms};
 use crate::node::requests::batch_buffer::BatchBuffer;

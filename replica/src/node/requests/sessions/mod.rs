@@ -25,10 +25,10 @@ pub(crate) use outcome::GroupOutcome;
 pub use proxy::GROUPS_MAX;
 pub(crate) use proxy::parse as parse_group;
 
-use crate::client::local_client::Callers;
+use crate::client::callers::Callers;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::request::EpochState;
 use crate::client::request::{Body, Proposal, Request};
+use crate::client::shared::EpochState;
 use crate::node::requests::batch_buffer::BatchBuffer;
 use crate::node::status::report::Metrics;
 use bytes::Bytes;
