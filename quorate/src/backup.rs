@@ -28,7 +28,6 @@ pub fn verify(backup: impl Read) -> io::Result<Source> {
 ///
 /// # Errors
 /// Fails for the same reasons as [`verify`], or if `inspect` returns an error.
-#[doc(hidden)]
 pub fn verify_with(
     backup: impl Read,
     inspect: impl FnOnce(&mut dyn Read) -> io::Result<()>,

@@ -247,9 +247,7 @@ pub mod log {
 pub mod front_end {
     #[cfg(feature = "tokio")]
     pub use crate::executor::Executor;
-    #[doc(hidden)]
-    pub use quorate_replica::Commands;
-    pub use quorate_replica::{Absences, FrontEnd, LocalClient, Reply};
+    pub use quorate_replica::{Absences, Commands, FrontEnd, LocalClient, Reply};
 }
 
 /// Transports, errors and limits for a [`Client`].

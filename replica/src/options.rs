@@ -257,7 +257,7 @@ pub struct OptionError {
 }
 
 impl OptionError {
-    #[doc(hidden)]
+    /// Creates an error about `option`, for settings that you check yourself.
     pub fn new(option: &'static str, message: impl Into<String>) -> Self {
         Self { option, message: message.into() }
     }
@@ -417,7 +417,6 @@ impl NodeOptions {
     }
 
     /// The upper bound of the randomized election timeout.
-    #[doc(hidden)]
     #[must_use]
     pub fn election_timeout_max(&self) -> Duration {
         self.unstable.election_timeout_max.unwrap_or(self.election_timeout_min.saturating_mul(2))

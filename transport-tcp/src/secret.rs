@@ -86,7 +86,6 @@ impl Secret {
 
     /// Returns `true` if `self` and `other` have a secret in common.
     #[must_use]
-    #[doc(hidden)]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.keys.iter().any(|key| other.keys.contains(key))
     }

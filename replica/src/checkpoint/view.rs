@@ -47,9 +47,9 @@ impl CheckpointView {
         Self { write: Some(Box::new(write)), digest: None }
     }
 
-    /// Creates a view whose bytes may differ between equal states. A comparison calls `digest`
-    /// instead of `write`, and gets a format and a digest. Only equal formats are compared.
-    #[doc(hidden)]
+    /// Creates a view whose bytes may differ between equal states, such as those of a hash map.
+    /// When the replicas compare their states, they call `digest` instead of `write`. It returns a
+    /// format and a digest, which must be equal for equal states. Only equal formats are compared.
     pub fn with_digest<S: Send + 'static>(
         state: S,
         write: impl FnOnce(S, &mut dyn Write) -> io::Result<()> + Send + 'static,

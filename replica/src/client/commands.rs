@@ -39,7 +39,6 @@ fn put_prefix(item: &mut [u8], mut length: usize) -> &mut [u8] {
 
 /// Commands for [`crate::Handle::propose_items`], each a length-prefixed item.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct Commands {
     storage: Storage,
     /// Bytes before the first item: [`HEADROOM_BYTES`] or 0.

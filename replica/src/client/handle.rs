@@ -67,8 +67,7 @@ impl Handle {
 
     /// Like [`for_relay`](Self::for_relay), but a command that has been sent waits for its outcome
     /// for up to `total`. Its timeout is renewed for as long as its [`Pending`] exists, and it
-    /// still takes effect at most once. This is for the server.
-    #[doc(hidden)]
+    /// still takes effect at most once. This suits protocols whose clients cannot retry safely.
     #[must_use]
     pub fn for_patient_relay(&self, total: Duration) -> Self {
         let renewable = nanos(total).since(self.terms.timeout);
@@ -195,7 +194,6 @@ impl Handle {
     /// exceed 16 MiB, the remaining commands are not executed and get no reply. Propose those
     /// again.
     #[must_use]
-    #[doc(hidden)]
     pub fn propose_items(&self, count: u32, commands: impl Into<Commands>) -> Pending {
         let commands = commands.into();
         if let Some(command) = commands.only_command(count)
@@ -228,7 +226,6 @@ impl Handle {
     /// Runs `count` queries, each a length-prefixed item, against the same state. If the replies
     /// exceed 2 MiB, the remaining queries get no reply, and you need to send them again.
     #[must_use]
-    #[doc(hidden)]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
         self.submit(|reply| Body::Read {
             queries: Queries { count, items: queries, reply: Reader::Replies(reply) },
@@ -332,9 +329,9 @@ impl Handle {
     }
 
     /// Sets this replica's application tag, which the other replicas show in [`crate::PeerStatus`].
-    /// The tag is sent with the next row, and only the newest value is kept. Its two lowest bits
+    /// It needs no quorum, so replicas can use it to compare a hash of their local settings. The
+    /// tag is sent with the next heartbeat, and only the newest value is kept. Its two lowest bits
     /// are dropped, because the replica uses them to report its health.
-    #[doc(hidden)]
     pub fn set_app_tag(&self, app_tag: u32) {
         self.shared.app_tag.store(app_tag, Ordering::Relaxed);
         self.shared.wake();

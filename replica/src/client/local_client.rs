@@ -57,7 +57,6 @@ impl LocalClient {
     }
 
     /// Proposes `count` commands as items: see [`crate::Handle::propose_items`].
-    #[doc(hidden)]
     pub fn propose_items(&mut self, id: u64, count: u32, commands: impl Into<Commands>) {
         let commands = commands.into();
         match commands.only_command(count) {

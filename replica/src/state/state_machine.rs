@@ -329,8 +329,31 @@ impl StateMachine for Box<dyn StateMachine> {
     }
 }
 
-/// Anything that a replica can run: any [`StateMachine`], a [`Durable`], or a `Typed`. Do not
-/// implement this trait yourself.
+/// Anything that a replica can run: any [`StateMachine`], a [`Durable`], or a `Typed`.
+///
+/// Most applications never implement this trait. Do so only if commands vary widely in cost, or if
+/// the leader must execute some of them alone, as the Redis server does with scripts. Implement it
+/// for a type that contains your state machine, and is not a `StateMachine` itself:
+///
+/// ```
+/// # use quorate_replica::{AnyStateMachine, Context, StateMachine};
+/// # use bytes::BytesMut;
+/// # use std::time::Duration;
+/// struct Costly<M>(M);
+///
+/// impl<M: StateMachine> AnyStateMachine for Costly<M> {
+///     fn methods(&self) -> &dyn StateMachine { &self.0 }
+///     fn methods_mut(&mut self) -> &mut dyn StateMachine { &mut self.0 }
+///
+///     fn apply_metered(&mut self, at: &Context, command: &[u8], reply: &mut BytesMut) -> Duration {
+///         self.0.apply(at, command, reply);
+///         Duration::from_micros(command.len() as u64)
+///     }
+/// }
+/// ```
+///
+/// The application is then named after the outer type, unless it has an
+/// [`application_name`](StateMachine::application_name).
 ///
 /// `Durable` is deliberately not a `StateMachine`. A wrapper around it would hide its storage from
 /// the replica, which would then never commit. Wrap the [`crate::DurableStateMachine`] instead.
@@ -340,18 +363,15 @@ impl StateMachine for Box<dyn StateMachine> {
 /// fn wrap(_: impl StateMachine) {}
 /// fn misuse(durable: Durable) { wrap(durable) }
 /// ```
-//
-// The methods with defaults exist for the server's store, which implements this trait directly.
-// Like `Durable`, it is not a `StateMachine`, so no wrapper can drop them.
 #[diagnostic::on_unimplemented(
     message = "a replica cannot run `{Self}`",
     note = "implement `StateMachine`, or pass `Typed::new(machine)` or `Durable::new(machine)`"
 )]
 pub trait AnyStateMachine: Send + 'static {
-    #[doc(hidden)]
+    /// The state machine that handles every call for which this trait has no method.
     fn methods(&self) -> &dyn StateMachine;
 
-    #[doc(hidden)]
+    /// The same state machine as [`methods`](Self::methods).
     fn methods_mut(&mut self) -> &mut dyn StateMachine;
 
     #[doc(hidden)]
@@ -366,7 +386,6 @@ pub trait AnyStateMachine: Send + 'static {
     }
 
     /// Returns false if `command` is certainly not one of this application's.
-    #[doc(hidden)]
     fn can_decode(&self, _command: &[u8]) -> bool {
         true
     }
@@ -376,7 +395,6 @@ pub trait AnyStateMachine: Send + 'static {
     fn set_unversioned(&mut self, _is_unversioned: bool) {}
 
     /// Names commands, unless the builder was given a function for that.
-    #[doc(hidden)]
     fn default_describer(&self) -> Option<Describer> {
         None
     }
@@ -387,7 +405,6 @@ pub trait AnyStateMachine: Send + 'static {
     /// prevents many expensive commands from ending up in one entry that blocks every replica for
     /// minutes. The result **must be the same on every replica**, so it has to count steps instead
     /// of reading a clock.
-    #[doc(hidden)]
     fn apply_metered(
         &mut self,
         context: &Context,
@@ -403,7 +420,6 @@ pub trait AnyStateMachine: Send + 'static {
     ///
     /// The state can keep `command` rather than copy it. It shares the entry's receive buffer and
     /// keeps all of it alive, but that buffer is at most twice the entry's size.
-    #[doc(hidden)]
     fn apply_shared(
         &mut self,
         context: &Context,
@@ -414,7 +430,6 @@ pub trait AnyStateMachine: Send + 'static {
     }
 
     /// Runs a query and returns its cost, which may differ between replicas.
-    #[doc(hidden)]
     fn query_metered(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> Duration {
         self.methods().query(context, query, reply);
         Duration::ZERO
@@ -422,13 +437,11 @@ pub trait AnyStateMachine: Send + 'static {
 
     /// Announces the commands or queries that are about to run, so that the cache misses for their
     /// data can overlap. A panic is ignored.
-    #[doc(hidden)]
     fn prefetch(&self, _requests: &[&[u8]]) {}
 
     /// Returns a filter that turns on `resolve` for batches with at least one matching command.
     /// Such a batch must wait until all earlier batches are applied. If the filter panics, the
     /// command does not match. Called once, at startup.
-    #[doc(hidden)]
     fn unresolved_commands(&self) -> Option<CommandFilter> {
         None
     }
@@ -452,7 +465,6 @@ pub trait AnyStateMachine: Send + 'static {
     ///
     /// `apply` must still handle the original commands. It receives them if the replacements exceed
     /// `room`, or if they follow `enter_new_cluster` or `set_time_back` in the same batch.
-    #[doc(hidden)]
     fn resolve(
         &mut self,
         _context: &Context,

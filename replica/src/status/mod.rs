@@ -81,7 +81,6 @@ pub struct Status {
     pub last_reply_ms: Option<u64>,
     /// See [`crate::Handle::set_app_tag`].
     #[serde(default)]
-    #[doc(hidden)]
     pub app_tag: u32,
     /// Digest of all commands and replies up to `applied_slot`. Replicas with the same applied slot
     /// have the same digest, unless the state machine is not deterministic.
@@ -295,7 +294,6 @@ pub struct PeerStatus {
     #[serde(default)]
     pub supported_versions: Option<Versions>,
     /// Tag that the peer's application set: see [`crate::Handle::set_app_tag`].
-    #[doc(hidden)]
     pub app_tag: u32,
     /// Whether the peer's votes count.
     pub votes: bool,
