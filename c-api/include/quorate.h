@@ -323,6 +323,11 @@ quorate_code quorate_set_logger(int level,
                                 void (*log)(void *argument, int level, const char *line),
                                 void *argument);
 
+// Creates the options from a configuration file, such as one that `quorate setup --service NAME`
+// wrote. Sections that Quorate doesn't know are left to your application. You can still change the
+// result with quorate_options_set().
+quorate_code quorate_options_read(const char *path, quorate_options **options);
+
 // Creates the default options for replica `id`, from 1 to 65535.
 quorate_code quorate_options_new(uint16_t id, quorate_options **options);
 
@@ -331,6 +336,9 @@ quorate_code quorate_options_new(uint16_t id, quorate_options **options);
 quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, const char *address);
 
 // Sets an option. Write durations like "200ms" or "5s", and sizes like "64MiB".
+//
+// Every key of the configuration file is an option named "SECTION.KEY", such as "timers.lease",
+// with the same units and checks. Most of them also have a short name:
 //
 // name                        default meaning
 // directory                           The log's directory. Required, except with "memory".
@@ -352,6 +360,10 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // trusted_network             false   "true" lets anyone who can connect act as a member.
 // trusted_fabric              false   "true" allows TLS together with RDMA, which carries the log
 //                                     in clear text.
+//
+// metrics.listen                      The address for the status page, the metrics and the probes.
+// admin.listen                        The address for `quorate status` and the other commands.
+// admin.secret_file                   A file with their secret, which must differ from `secret`.
 //
 // transport                   tcp     "tcp", "rdma" or "shm:FILE". RDMA falls back to TCP if it is
 //                                     not available, which the status reports. Shared memory is
@@ -403,6 +415,8 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // checkpoint_bytes_per_second 64MiB   The bandwidth for checkpoints, or 0 for no limit.
 // checkpoints_kept            2       The log is kept back to the oldest of these.
 // log_tail_bytes              64MiB   Additional log to keep on disk for replicas that lag.
+// checkpoints.history         0s      How far back in time quorate_replay() can reach.
+// checkpoints.history_bytes   4GiB    The most log to keep for that.
 //
 // Any release may change or remove these expert options:
 //

@@ -224,6 +224,13 @@ class Options : public detail::Handle<quorate_options, quorate_options_free> {
 public:
     explicit Options(uint16_t id) { create(quorate_options_new, id); }
 
+    // Reads a configuration file. See quorate_options_read().
+    static Options from_file(const std::string &path) {
+        Options options;
+        options.create(quorate_options_read, path.c_str());
+        return options;
+    }
+
     Options &add_member(uint16_t id, const std::string &address) {
         check(quorate_options_add_member(*this, id, address.c_str()));
         return *this;
@@ -233,6 +240,9 @@ public:
         check(quorate_options_set(*this, name.c_str(), value.c_str()));
         return *this;
     }
+
+private:
+    Options() = default;
 };
 
 // The state machine must outlive the replica, so declare it first.

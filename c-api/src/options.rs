@@ -1,51 +1,65 @@
-//! Replica options. They are passed as strings, so that adding one doesn't change the ABI.
+//! Replica options. They are passed as strings, so that adding one doesn't change the ABI, and are
+//! parsed and checked as keys of the configuration file.
 //!
 //! `.ci/api` checks that `settings.txt` accounts for every setting of the Rust builder, and that
 //! its option names match the ones that are parsed and documented here.
 
 use crate::arguments::{output, required, string};
 use crate::error::{Code, Error, Result, entry, free};
-use quorate::Builder;
-use quorate::options::{NodeOptions, StorageBackend};
-use quorate::rdma::AdapterOptions;
-use quorate::tls::Tls;
+use quorate::config::{Config, MemberConfig};
+use quorate::{Builder, HostPort, Secret};
 use std::ffi::c_char;
+use std::fs::File;
 use std::mem::MaybeUninit;
-use std::num::NonZeroU8;
-use std::path::PathBuf;
-use std::str::FromStr;
-use std::time::Duration;
-
-/// With a shorter stall timeout, ordinary scheduling delays would keep resetting the connections.
-/// cbindgen:ignore
-const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
 /// The settings of one replica.
-#[derive(Default)]
 pub struct Options {
-    id: u16,
-    members: Vec<(u16, String)>,
-    directory: Option<PathBuf>,
-    storage_backend: Option<StorageBackend>,
-    segment_bytes: Option<u64>,
-    listen: Option<String>,
-    secret: Option<String>,
-    tls_certificate: Option<PathBuf>,
-    tls_key: Option<PathBuf>,
-    tls_ca: Option<PathBuf>,
-    trusted_network: bool,
-    trusted_fabric: bool,
-    transport: Transport,
-    adapter: AdapterOptions,
-    node: NodeOptions,
+    config: Config,
+    /// A secret that was passed as a value. A configuration only refers to files.
+    secret: Option<Secret>,
 }
 
-#[derive(Default)]
-enum Transport {
-    #[default]
-    Tcp,
-    Rdma,
-    SharedMemory(PathBuf),
+/// The key in the configuration file that an option's short name stands for.
+fn key_of(name: &str) -> &str {
+    match name {
+        "directory" => "replica.directory",
+        "storage_backend" => "replica.storage_backend",
+        "segment_bytes" => "unstable.segment_bytes",
+        "listen" => "replica.listen_peer",
+        "tls_certificate" => "replica.tls_certificate",
+        "tls_key" => "replica.tls_key",
+        "tls_ca" => "replica.tls_ca",
+        "trusted_network" => "replica.trusted_network",
+        "trusted_fabric" => "rdma.trusted_fabric",
+        "transport" => "replica.transport",
+        "rdma_required" => "rdma.required",
+        "rdma_device" => "rdma.device",
+        "rdma_port" => "rdma.port",
+        "rdma_traffic_class" => "rdma.traffic_class",
+        "rdma_address" => "rdma.address",
+        "rdma_stall_timeout" => "rdma.stall_timeout",
+        "rdma_buffer_pool_bytes" => "rdma.buffer_pool_bytes",
+        "ring_bytes" => "replica.ring_bytes",
+        "request_timeout" => "timers.request_timeout",
+        "execution_grace" => "timers.execution_grace",
+        "heartbeat_interval" => "timers.heartbeat",
+        "election_timeout" => "timers.election_timeout",
+        "campaign_delay_max" => "timers.campaign_delay_max",
+        "lease" => "timers.lease",
+        "clock_drift_ppm" => "timers.clock_drift_ppm",
+        "priority" => "replica.priority",
+        "readmit" => "replica.readmit",
+        "protocol" => "replica.protocol_max",
+        "command_bytes_max" => "replica.command_bytes_max",
+        "window_slots_max" => "replica.window_slots_max",
+        "dedicated_core" => "replica.dedicated_core",
+        "checkpoint_log_bytes" => "checkpoints.log_bytes",
+        "checkpoint_replay_time" => "checkpoints.replay_time",
+        "checkpoint_bytes_per_second" => "checkpoints.bytes_per_second",
+        "checkpoints_kept" => "checkpoints.keep",
+        "log_tail_bytes" => "checkpoints.log_tail_bytes",
+        key => key,
+    }
 }
 
 impl Options {
@@ -54,129 +68,53 @@ impl Options {
         name: &str,
         value: &str,
     ) -> std::result::Result<(), Box<dyn std::error::Error>> {
-        let duration = || humantime::parse_duration(value);
-        let size = || value.parse::<bytesize::ByteSize>().map(|size| size.0);
-        let byte = || value.parse::<u8>().map_err(|_| "expected a number from 0 to 255");
-        let pem = || {
-            let file = std::fs::File::open(value).and_then(|_| std::path::absolute(value));
-            file.map_err(|error| format!("cannot read {value}: {error}"))
-        };
-        let node = &mut self.node;
         match name {
-            "directory" => self.directory = Some(std::path::absolute(value)?),
-            "storage_backend" => self.storage_backend = Some(value.parse()?),
-            "segment_bytes" => self.segment_bytes = Some(size()?),
-            "listen" => self.listen = Some(value.into()),
-            "secret" if value.len() < 16 => {
+            "secret" if value.len() < Secret::BYTES_MIN => {
                 return Err(
                     "the secret needs at least 16 bytes; generate one with `openssl rand -hex 32`"
                         .into(),
                 );
             }
             "secret" => self.secret = Some(value.into()),
-            "tls_certificate" => self.tls_certificate = Some(pem()?),
-            "tls_key" => self.tls_key = Some(pem()?),
-            "tls_ca" => self.tls_ca = Some(pem()?),
-            "trusted_network" => self.trusted_network = value.parse()?,
-            "trusted_fabric" => self.trusted_fabric = value.parse()?,
-            "transport" => {
-                self.transport = match (value, value.strip_prefix("shm:")) {
-                    ("tcp", _) => Transport::Tcp,
-                    ("rdma", _) => Transport::Rdma,
-                    (_, Some(file)) => Transport::SharedMemory(std::path::absolute(file)?),
-                    _ => return Err("expected tcp, rdma or shm:FILE".into()),
-                }
+            "unstable.passive" => {
+                let followers = if value.parse()? { "passive" } else { "active" };
+                self.config.set("unstable.followers", followers)?;
             }
-            "rdma_required" => self.adapter.required = value.parse()?,
-            "rdma_device" => self.adapter.device = Some(value.into()),
-            "rdma_port" => self.adapter.port = Some(value.parse::<NonZeroU8>()?.get()),
-            "rdma_traffic_class" => self.adapter.traffic_class = Some(byte()?),
-            "rdma_address" => self.adapter.address = Some(value.parse()?),
-            "rdma_stall_timeout" if duration()? < STALL_TIMEOUT_MIN => {
-                return Err(format!("it must be at least {STALL_TIMEOUT_MIN:?}").into());
+            "transport" if let Some(file) = value.strip_prefix("shm:") => {
+                self.config.set("replica.shared_memory_file", file)?;
+                self.config.set("replica.transport", "shm")?;
             }
-            "rdma_stall_timeout" => self.adapter.stall = Some(duration()?),
-            "rdma_buffer_pool_bytes" => self.adapter.buffer_pool_bytes = Some(size()?.try_into()?),
-            "ring_bytes" => node.ring_bytes = size()?.try_into()?,
-
-            "request_timeout" => node.request_timeout = duration()?,
-            "execution_grace" => node.execution_grace = duration()?,
-            "heartbeat_interval" => node.heartbeat_interval = duration()?,
-            "election_timeout" => node.election_timeout_min = duration()?,
-            "campaign_delay_max" => node.campaign_delay_max = duration()?,
-            "lease" => node.lease = duration()?,
-            "clock_drift_ppm" => node.clock_drift_ppm = number(value)?,
-            "priority" => node.priority = byte()?,
-            "readmit" => node.readmit = Some(value.parse()?),
-            "protocol" => node.protocol = number(value)?,
-            "command_bytes_max" => node.command_bytes_max = size()?.try_into()?,
-            "window_slots_max" => node.window_slots_max = number(value)?,
-            "dedicated_core" => node.dedicated_core = Some(number(value)?),
-
-            "checkpoint_log_bytes" => node.checkpoint_log_bytes = size()?,
-            "checkpoint_replay_time" => node.checkpoint_replay_time = duration()?,
-            "checkpoint_bytes_per_second" => node.checkpoint_bytes_per_second = size()?,
-            "checkpoints_kept" => node.checkpoints_kept = number(value)?,
-            "log_tail_bytes" => node.log_tail_bytes = size()?,
-
-            "unstable.spin" => node.unstable.spin = duration()?,
-            "unstable.passive" => node.unstable.passive = value.parse()?,
-            "unstable.batch_bytes_max" => node.unstable.batch_bytes_max = size()?.try_into()?,
-            "unstable.window_bytes_max" => node.unstable.window_bytes_max = size()?.try_into()?,
-            "unstable.cache_bytes_max" => node.unstable.cache_bytes_max = size()?.try_into()?,
-            _ => {
+            _ if !key_of(name).contains('.') => {
                 return Err(
                     "there is no such option; see quorate_options_set() in quorate.h for the list"
                         .into(),
                 );
             }
+            _ => {
+                let mut config = self.config.clone();
+                config.set(key_of(name), value)?;
+                if key_of(name).contains(".tls_") {
+                    File::open(value).map_err(|error| format!("cannot read {value}: {error}"))?;
+                }
+                self.config = config;
+            }
         }
         Ok(())
     }
 
-    fn tls(&self) -> Result<Option<Tls>> {
-        match (&self.tls_certificate, &self.tls_key, &self.tls_ca) {
-            (None, None, None) => Ok(None),
-            (Some(certificate), Some(key), Some(ca)) => Tls::from_files(certificate, key, ca)
-                .map(Some)
-                .map_err(|error| Error::invalid(error.to_string())),
-            _ => Err(Error::invalid(
-                "TLS needs all three of the options `tls_certificate`, `tls_key` and `tls_ca`",
-            )),
-        }
+    /// A builder for working on the directory, which needs no members or credentials.
+    pub(crate) fn bare_builder(&self) -> Builder {
+        self.config.bare_builder()
     }
 
     pub(crate) fn builder(&self) -> Result<Builder> {
-        if self.adapter.required && !matches!(self.transport, Transport::Rdma) {
-            return Err(Error::invalid(
-                "RDMA is required, but not selected: set `transport` to rdma, or remove the option \
-                 `rdma_required`",
-            ));
-        }
-        let mut builder = quorate::Replica::builder(self.id).options(self.node.clone());
-        builder = self.members.iter().fold(builder, |it, (id, address)| it.member(*id, address));
-        builder = self.directory.iter().fold(builder, Builder::directory);
-        builder = self.storage_backend.into_iter().fold(builder, Builder::storage_backend);
-        builder = self.segment_bytes.into_iter().fold(builder, Builder::segment_bytes);
-        builder = self.listen.iter().fold(builder, Builder::listen);
-        builder = self.secret.as_deref().into_iter().fold(builder, Builder::secret);
-        builder = self.tls()?.into_iter().fold(builder, Builder::tls);
-        if self.trusted_network {
-            builder = builder.trusted_network();
-        }
-        if self.trusted_fabric {
-            builder = builder.trusted_fabric();
-        }
-        Ok(match &self.transport {
-            Transport::Tcp => builder,
-            Transport::Rdma => builder.rdma_with(self.adapter.clone()),
-            Transport::SharedMemory(file) => builder.shared_memory(file),
-        })
+        let builder = self.config.builder().map_err(invalid)?;
+        Ok(self.secret.iter().cloned().fold(builder, Builder::secret))
     }
 }
 
-fn number<T: FromStr>(value: &str) -> std::result::Result<T, &'static str> {
-    value.parse().map_err(|_| "expected a whole number that is neither negative nor too large")
+fn invalid(error: impl ToString) -> Error {
+    Error::invalid(error.to_string())
 }
 
 pub(crate) fn check_id(id: u16) -> Result<u16> {
@@ -184,10 +122,24 @@ pub(crate) fn check_id(id: u16) -> Result<u16> {
 }
 
 pub(crate) fn check_address(address: &str) -> Result<&str> {
-    match address.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(address),
-        _ => Err(Error::invalid(format!("the address {address:?} must have the form host:port"))),
-    }
+    address.parse::<HostPort>().map(|_| address).map_err(invalid)
+}
+
+/// Creates the options from a configuration file, such as one that `quorate setup --service NAME`
+/// wrote. Sections that Quorate doesn't know are left to your application. You can still change the
+/// result with quorate_options_set().
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_options_read(
+    path: *const c_char,
+    options: Option<&mut MaybeUninit<Option<Box<Options>>>>,
+) -> Code {
+    entry(|| {
+        let options = output(options, "options")?;
+        // SAFETY: the caller passes a string or NULL.
+        let config = Config::read(unsafe { string(path, "path") }?).map_err(invalid)?;
+        *options = Some(Box::new(Options { config, secret: None }));
+        Ok(())
+    })
 }
 
 /// Creates the default options for replica `id`, from 1 to 65535.
@@ -198,7 +150,9 @@ pub extern "C" fn quorate_options_new(
 ) -> Code {
     entry(|| {
         let options = output(options, "options")?;
-        *options = Some(Box::new(Options { id: check_id(id)?, ..Options::default() }));
+        let mut config = Config::default();
+        config.replica.node = check_id(id)?;
+        *options = Some(Box::new(Options { config, secret: None }));
         Ok(())
     })
 }
@@ -213,13 +167,17 @@ pub unsafe extern "C" fn quorate_options_add_member(
 ) -> Code {
     entry(|| {
         // SAFETY: the caller passes a string or NULL.
-        let address = check_address(unsafe { string(address, "address") }?)?;
-        required(options, "options")?.members.push((check_id(id)?, address.into()));
+        let address = unsafe { string(address, "address") }?;
+        let peer = HostPort::parse_listen(address).map_err(invalid)?;
+        required(options, "options")?.config.members.push(MemberConfig::new(check_id(id)?, peer));
         Ok(())
     })
 }
 
 /// Sets an option. Write durations like "200ms" or "5s", and sizes like "64MiB".
+///
+/// Every key of the configuration file is an option named "SECTION.KEY", such as "timers.lease",
+/// with the same units and checks. Most of them also have a short name:
 ///
 /// name                        default meaning
 /// directory                           The log's directory. Required, except with "memory".
@@ -241,6 +199,10 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// trusted_network             false   "true" lets anyone who can connect act as a member.
 /// trusted_fabric              false   "true" allows TLS together with RDMA, which carries the log
 ///                                     in clear text.
+///
+/// metrics.listen                      The address for the status page, the metrics and the probes.
+/// admin.listen                        The address for `quorate status` and the other commands.
+/// admin.secret_file                   A file with their secret, which must differ from `secret`.
 ///
 /// transport                   tcp     "tcp", "rdma" or "shm:FILE". RDMA falls back to TCP if it is
 ///                                     not available, which the status reports. Shared memory is
@@ -292,6 +254,8 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// checkpoint_bytes_per_second 64MiB   The bandwidth for checkpoints, or 0 for no limit.
 /// checkpoints_kept            2       The log is kept back to the oldest of these.
 /// log_tail_bytes              64MiB   Additional log to keep on disk for replicas that lag.
+/// checkpoints.history         0s      How far back in time quorate_replay() can reach.
+/// checkpoints.history_bytes   4GiB    The most log to keep for that.
 ///
 /// Any release may change or remove these expert options:
 ///

@@ -72,7 +72,7 @@ pub unsafe extern "C" fn quorate_stop(replica: *mut Replica) -> Code {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_restore(options: Option<&Options>, path: *const c_char) -> Code {
     entry(|| {
-        let builder = required(options, "options")?.builder()?;
+        let builder = required(options, "options")?.bare_builder();
         // SAFETY: the caller passes a string or NULL.
         let path = unsafe { string(path, "path") }?;
         builder.restore(File::open(path).map_err(|error| Error::file(path, error))?)?;

@@ -110,6 +110,15 @@ static void bad_arguments_are_errors(void) {
     INVALID(quorate_options_set(options, NULL, NULL));
     INVALID(quorate_options_set(options, "unstable.spinn", "1ms"));
     INVALID(quorate_options_set(options, "request_timeout", "5"));
+    INVALID(quorate_options_set(options, "request_timeout", "500m"));
+    INVALID(quorate_options_set(options, "checkpoint_log_bytes", "0.5"));
+    INVALID(quorate_options_set(options, "directory", "~/data"));
+    INVALID(quorate_options_set(options, "timers.heartbeet", "1ms"));
+    REQUIRE(strstr(quorate_last_error(), "did you mean `heartbeat`?") != NULL);
+    OK(quorate_options_set(options, "checkpoints.keep", "3"));
+    quorate_options *unread;
+    INVALID(quorate_options_read("missing.toml", &unread));
+    INVALID(quorate_options_read(NULL, &unread));
     INVALID(quorate_options_add_member(options, 2, "no port"));
     INVALID(quorate_set_logger(0, NULL, NULL));
     INVALID(quorate_start(options, NULL, &replica));

@@ -1,7 +1,7 @@
 //! Command-line arguments. The doc comments in this file are the `--help` text.
 
 use crate::config::location::CONFIG_VARIABLE;
-use crate::config::{Followers, TimerConfig, TransportKind};
+use crate::config::{Followers, TimerConfig, TransportKind, choices};
 use crate::point_in_time;
 use crate::setup::{CA_DAYS, Host, Name};
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -181,10 +181,10 @@ pub struct ClusterArgs {
     #[arg(long, value_name = "BACKEND")]
     pub storage_backend: Option<quorate::options::StorageBackend>,
     /// Transport between replicas.
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_parser = choices::transport(), default_value = "tcp")]
     pub transport: TransportKind,
     /// How followers acknowledge writes to the leader (unstable).
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_parser = choices::followers(), default_value = "active")]
     pub followers: Followers,
     /// Heartbeat and election timers.
     #[arg(long, value_enum, default_value_t)]
@@ -206,14 +206,12 @@ impl Timers {
     /// The `[timers]` settings for this preset.
     #[must_use]
     pub fn config(self) -> TimerConfig {
-        match self {
-            Self::Default => TimerConfig::default(),
-            Self::Fast => TimerConfig {
-                heartbeat: Some(Duration::from_millis(4)),
-                election_timeout: Some(Duration::from_millis(16)),
-                ..TimerConfig::default()
-            },
+        let mut timers = TimerConfig::default();
+        if let Self::Fast = self {
+            timers.heartbeat = Some(Duration::from_millis(4));
+            timers.election_timeout = Some(Duration::from_millis(16));
         }
+        timers
     }
 }
 
@@ -607,7 +605,7 @@ pub struct DoctorArgs {
     #[arg(long, value_name = "NAME")]
     pub device: Option<String>,
     /// Fail unless this transport is usable [default: the one in --config].
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choices::transport())]
     pub transport: Option<TransportKind>,
     /// Also write the output and the kernel version to this file. The report contains no keys or
     /// data, so you can attach it to an issue.

@@ -1,128 +1,54 @@
-//! The TOML configuration file for `quorate serve`. Every key is documented in
-//! `docs/reference/configuration.md`.
-//!
-//! Optional keys override the corresponding field of [`NodeOptions`], where the defaults are
-//! documented.
+//! The configuration file of `quorate serve`: the library's sections, plus `[client]` and
+//! `[limits]`. Every key is documented in `docs/reference/configuration.md`.
 
+mod check;
+pub mod choices;
 pub mod location;
 pub mod memory;
-mod network;
 pub mod permissions;
-mod suggestion;
-mod support;
-mod units;
 
-pub use network::network;
+pub use quorate::config::{Followers, MemberConfig, TimerConfig, TransportKind};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use bytesize::ByteSize;
-use clap::ValueEnum;
-use quorate::options::{NodeOptions, PROTOCOL_FIRST, PROTOCOL_NEWEST, StorageBackend};
+use anyhow::{Result, anyhow, bail};
+use quorate::HostPort;
+use quorate::config::{self as common, ConfigError, resolve_path, units};
+use quorate::options::{NodeOptions, StorageBackend};
 use quorate_resp::BufferScale;
-use rustix::thread::{CpuSet, sched_getaffinity};
 use serde::{Deserialize, Serialize};
-use std::ops::RangeInclusive;
+use std::ops::{Deref, DerefMut, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use support::check_segment;
-pub use support::{check_followers, check_transport};
 
-/// The configuration file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// The server's configuration file. It dereferences to the sections that every replica has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Config {
-    /// This replica.
-    pub replica: ReplicaConfig,
-    /// All initial members, this replica included.
-    #[serde(rename = "member")]
-    pub members: Vec<MemberConfig>,
+    /// The library's sections.
+    #[serde(flatten)]
+    pub common: common::Config,
     /// The Redis front end.
-    #[serde(default)]
     pub client: ClientConfig,
-    /// The Prometheus endpoint.
-    #[serde(default)]
-    pub metrics: MetricsConfig,
-    /// Timers of the protocol.
-    #[serde(default)]
-    pub timers: TimerConfig,
     /// Limits.
-    #[serde(default)]
     pub limits: LimitConfig,
-    /// The RDMA device to use if the transport is `rdma`.
-    #[serde(default, skip_serializing_if = "RdmaConfig::is_default")]
-    pub rdma: RdmaConfig,
-    /// Checkpoints and log retention.
-    #[serde(default)]
-    pub checkpoints: CheckpointConfig,
-    /// Expert settings, which any release may change or remove.
-    #[serde(default)]
-    pub unstable: UnstableConfig,
 }
 
-/// `[replica]`
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ReplicaConfig {
-    /// Replica ID, 1..=65535. It must match one of the members.
-    #[serde(deserialize_with = "units::replica_id")]
-    pub node: u16,
-    /// Directory of the log and the checkpoints. [`Config::read`] fills in the default.
-    #[serde(default)]
-    pub directory: PathBuf,
-    /// `file`, `dax`, `emulated` or `memory`.
-    #[serde(default = "default_storage_backend")]
-    pub storage_backend: StorageBackend,
-    /// Transport between replicas.
-    #[serde(default)]
-    pub transport: TransportKind,
-    /// Listen address for peers, if it differs from the member's `peer` address.
-    pub listen_peer: Option<String>,
-    /// File containing the shared secret that replicas use to authenticate each other and to
-    /// encrypt their connections. During a rotation it holds two secrets, one per line.
-    pub secret_file: Option<PathBuf>,
-    /// Allow listening on non-loopback addresses without a secret or TLS, or without any users
-    /// configured.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub trusted_network: bool,
-    /// PEM file with the certificate for connections between replicas. Enables TLS for them.
-    pub tls_certificate: Option<PathBuf>,
-    /// PEM file with the private key of that certificate.
-    pub tls_key: Option<PathBuf>,
-    /// PEM file with the CAs that sign the certificates of the replicas.
-    pub tls_ca: Option<PathBuf>,
-    /// The CPU on which the replica's thread polls; see [`NodeOptions::dedicated_core`]. A negative
-    /// number counts back from the last CPU that the process may run on.
-    pub dedicated_core: Option<isize>,
-    /// [`NodeOptions::readmit`].
-    pub readmit: Option<bool>,
-    /// Leader priority. A leader transfers leadership to a caught-up replica with a higher one.
-    pub priority: Option<u8>,
-    /// Highest protocol version to use, so that the cluster stays compatible with older binaries.
-    pub protocol_max: Option<u16>,
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct RedisSections {
+    client: ClientConfig,
+    limits: LimitConfig,
 }
 
-/// The transport between replicas.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum TransportKind {
-    /// TCP.
-    #[default]
-    Tcp,
-    /// RDMA, with fallback to TCP. Needs an RDMA device.
-    Rdma,
-    /// Shared memory, between replicas on one machine.
-    Shm,
+impl Deref for Config {
+    type Target = common::Config;
+
+    fn deref(&self) -> &common::Config {
+        &self.common
+    }
 }
 
-impl TransportKind {
-    /// The name in configuration files and in the status of a channel.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Rdma => "rdma",
-            Self::Shm => "shm",
-        }
+impl DerefMut for Config {
+    fn deref_mut(&mut self) -> &mut common::Config {
+        &mut self.common
     }
 }
 
@@ -137,46 +63,16 @@ pub enum OnFollower {
     Redirect,
 }
 
-/// How followers vote.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Followers {
-    /// A follower votes once it has made an entry durable.
-    #[default]
-    Active,
-    /// A completed RDMA write to a follower's memory counts as its vote. Needs transport `rdma` or
-    /// `shm`, and storage backend `memory`.
-    Passive,
-}
-
-impl Followers {
-    /// Lets serde leave this key out of generated files when it has the default value.
-    pub(crate) fn is_active(&self) -> bool {
-        *self == Self::Active
-    }
-}
-
-/// `[[member]]`
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MemberConfig {
-    /// Replica ID.
-    #[serde(deserialize_with = "units::replica_id")]
-    pub node: u16,
-    /// Address for the other replicas, `HOST:PORT`.
-    pub peer: String,
-    /// Address for clients, `HOST:PORT`.
-    pub client: String,
-}
-
 /// `[client]`
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ClientConfig {
     /// Listen address, if it differs from the member's `client` address.
-    pub listen: Option<String>,
+    #[serde(deserialize_with = "units::listen_address")]
+    pub listen: Option<HostPort>,
     /// Listen address for clients that use Valkey's RDMA protocol. Disabled by default.
-    pub listen_rdma: Option<String>,
+    #[serde(deserialize_with = "units::listen_address")]
+    pub listen_rdma: Option<HostPort>,
     /// Limit on the total registered memory for RDMA clients, in bytes.
     #[serde(with = "units::size")]
     pub rdma_memory_max: usize,
@@ -190,10 +86,10 @@ pub struct ClientConfig {
     /// Threads for client connections; 0 to choose from the available CPUs.
     pub threads: usize,
     /// Request timeout.
-    #[serde(with = "units::duration")]
+    #[serde(with = "units::timeout")]
     pub request_timeout: Option<Duration>,
     /// How long commands wait for an outage to end before their connections are closed.
-    #[serde(with = "units::duration")]
+    #[serde(with = "units::timeout")]
     pub outage_timeout: Option<Duration>,
     /// Disconnect a client after this long without a request; 0 for never.
     #[serde(with = "units::duration")]
@@ -225,163 +121,6 @@ pub struct ClientConfig {
 /// The default of [`ClientConfig::connections_max`] on a large machine, as in Redis.
 pub const CONNECTIONS_MAX: usize = 10_000;
 
-/// The shortest `stall_timeout`. A NIC retries for about this long before it reports an error.
-const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(50);
-
-/// `[rdma]`. By default, the replica uses the device that has its peer address.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct RdmaConfig {
-    /// Never fall back to TCP: don't start without a device, and leave links down instead.
-    pub required: bool,
-    /// Allow TLS between replicas, although RDMA carries the log in clear text.
-    pub trusted_fabric: bool,
-    /// Device name.
-    pub device: Option<String>,
-    /// Port of the device, from 1.
-    pub port: Option<u8>,
-    /// IP address of the RDMA connections. By default the peer address, if the device has it.
-    pub address: Option<std::net::IpAddr>,
-    /// Traffic class of the packets (DSCP and ECN bits). Defaults to the host's setting.
-    pub traffic_class: Option<u8>,
-    /// Fall back to TCP when the peer's device does not respond for this long. By default 1 s.
-    #[serde(with = "units::duration")]
-    pub stall_timeout: Option<Duration>,
-}
-
-impl RdmaConfig {
-    /// The options of the transport.
-    #[cfg(feature = "rdma")]
-    pub fn adapter_options(&self) -> quorate::rdma::AdapterOptions {
-        quorate::rdma::AdapterOptions {
-            device: self.device.clone(),
-            port: self.port,
-            address: self.address,
-            stall: self.stall_timeout,
-            required: self.required,
-            traffic_class: self.traffic_class,
-            ..quorate::rdma::AdapterOptions::default()
-        }
-    }
-
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
-/// `[metrics]`
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct MetricsConfig {
-    /// Listen address of the Prometheus endpoint, `HOST:PORT`; by default there is none.
-    pub listen: Option<String>,
-}
-
-/// `[timers]`
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct TimerConfig {
-    /// Heartbeat interval.
-    #[serde(with = "units::duration")]
-    pub heartbeat: Option<Duration>,
-    /// Election timeout, which must be at least three heartbeat intervals. Each actual timeout is
-    /// randomized, up to twice this value.
-    #[serde(with = "units::duration")]
-    pub election_timeout: Option<Duration>,
-    /// Leader lease duration. Under a lease the leader serves reads without a quorum round trip. 0
-    /// disables leases.
-    #[serde(with = "units::duration")]
-    pub lease: Option<Duration>,
-    /// Maximum rate error of any replica's clock, in parts per million. Only leases depend on it.
-    pub clock_drift_ppm: Option<u32>,
-}
-
-/// `[limits]`
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct LimitConfig {
-    /// The memory that this replica may use. Defaults to the cgroup limit or the host's RAM. The
-    /// defaults of the other limits are derived from it.
-    #[serde(with = "units::size")]
-    pub process_memory_bytes: Option<u64>,
-    /// Initial limit on the size of the data set in a new cluster; 0 for no limit.
-    #[serde(with = "units::size")]
-    pub dataset_bytes_max: Option<u64>,
-}
-
-/// `[checkpoints]`
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct CheckpointConfig {
-    /// Take a checkpoint after this many log bytes; 0 disables this trigger.
-    #[serde(with = "units::size")]
-    pub log_bytes: Option<u64>,
-    /// Take a checkpoint when replaying the log after a restart would take this long; 0 disables
-    /// this trigger.
-    #[serde(with = "units::duration")]
-    pub replay_time: Option<Duration>,
-    /// Number of checkpoints to keep.
-    pub keep: Option<usize>,
-    /// How far back a point-in-time restore should reach.
-    #[serde(with = "units::duration")]
-    pub history: Option<Duration>,
-    /// Maximum amount of log to keep for `history`, in bytes.
-    #[serde(with = "units::size")]
-    pub history_bytes: Option<u64>,
-    /// Bandwidth limit for checkpoints in bytes per second; 0 for no limit.
-    #[serde(with = "units::size")]
-    pub bytes_per_second: Option<u64>,
-}
-
-/// `[unstable]`
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct UnstableConfig {
-    /// How followers vote.
-    #[serde(skip_serializing_if = "Followers::is_active")]
-    pub followers: Followers,
-    /// Whether an idle cluster stops its heartbeats until the next request.
-    #[serde(skip_serializing_if = "is_false")]
-    pub quiesce: bool,
-    /// How long the replica's thread polls before it blocks.
-    #[serde(with = "units::duration")]
-    pub spin: Option<Duration>,
-    /// Size of a log segment.
-    #[serde(with = "units::size")]
-    pub segment_bytes: u64,
-    /// Maximum size of a batch. A larger command is sent alone.
-    #[serde(with = "units::size")]
-    pub batch_bytes_max: Option<usize>,
-    /// Maximum number of payload bytes in flight.
-    #[serde(with = "units::size")]
-    pub window_bytes_max: Option<usize>,
-    /// Take a checkpoint after this many applied slots; 0 disables this trigger.
-    pub checkpoint_slots: Option<u64>,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
-fn is_false(value: &bool) -> bool {
-    !value
-}
-
-fn default_storage_backend() -> StorageBackend {
-    StorageBackend::File
-}
-
-impl Default for UnstableConfig {
-    fn default() -> Self {
-        Self {
-            followers: Followers::Active,
-            quiesce: false,
-            spin: None,
-            segment_bytes: quorate::options::SEGMENT_BYTES,
-            batch_bytes_max: None,
-            window_bytes_max: None,
-            checkpoint_slots: None,
-        }
-    }
-}
-
 /// The default for `client.outage_timeout`: a 10 s freeze, and the election that follows it.
 pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(13);
 
@@ -412,14 +151,17 @@ impl Default for ClientConfig {
     }
 }
 
-impl TimerConfig {
-    /// Applies the overrides.
-    pub fn apply(&self, options: &mut NodeOptions) {
-        replace(&mut options.heartbeat_interval, self.heartbeat);
-        replace(&mut options.election_timeout_min, self.election_timeout);
-        replace(&mut options.lease, self.lease);
-        replace(&mut options.clock_drift_ppm, self.clock_drift_ppm);
-    }
+/// `[limits]`
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct LimitConfig {
+    /// The memory that this replica may use. Defaults to the cgroup limit or the host's RAM. The
+    /// defaults of the other limits are derived from it.
+    #[serde(with = "units::size")]
+    pub process_memory_bytes: Option<u64>,
+    /// Initial limit on the size of the data set in a new cluster; 0 for no limit.
+    #[serde(with = "units::size")]
+    pub dataset_bytes_max: Option<u64>,
 }
 
 impl LimitConfig {
@@ -430,47 +172,6 @@ impl LimitConfig {
     }
 }
 
-impl CheckpointConfig {
-    fn apply(&self, options: &mut NodeOptions) {
-        // Someone who lowers `log_bytes` wants to save disk space, and the default history would
-        // defeat that.
-        let is_small = |bytes| (1..options.checkpoint_log_bytes).contains(&bytes);
-        if self.log_bytes.is_some_and(is_small) && self.history_bytes.is_none() {
-            options.history = Duration::ZERO;
-        }
-        replace(&mut options.checkpoint_log_bytes, self.log_bytes);
-        replace(&mut options.checkpoint_replay_time, self.replay_time);
-        replace(&mut options.checkpoints_kept, self.keep);
-        replace(&mut options.history, self.history);
-        replace(&mut options.history_bytes, self.history_bytes);
-        if options.checkpoint_log_bytes > 0 {
-            options.log_tail_bytes = options.log_tail_bytes.min(options.checkpoint_log_bytes / 4);
-        }
-        replace(&mut options.checkpoint_bytes_per_second, self.bytes_per_second);
-    }
-}
-
-impl UnstableConfig {
-    fn apply(&self, options: &mut NodeOptions) {
-        options.unstable.passive = self.followers == Followers::Passive;
-        options.unstable.quiesce_after_heartbeats =
-            if self.quiesce { QUIESCE_AFTER_HEARTBEATS } else { 0 };
-        replace(&mut options.unstable.spin, self.spin);
-        replace(&mut options.unstable.batch_bytes_max, self.batch_bytes_max);
-        replace(&mut options.unstable.window_bytes_max, self.window_bytes_max);
-        replace(&mut options.unstable.checkpoint_slots, self.checkpoint_slots);
-    }
-}
-
-/// Replaces a default by the configured value, if there is one.
-fn replace<T>(default: &mut T, configured: Option<T>) {
-    if let Some(value) = configured {
-        *default = value;
-    }
-}
-
-/// With the default heartbeat, an idle cluster quiesces after one second.
-const QUIESCE_AFTER_HEARTBEATS: u32 = 40;
 /// Size of a command without its value: key, options, framing.
 pub const COMMAND_OVERHEAD_BYTES: usize = 256 << 10;
 /// The allowed range for the value size limit. At the minimum, a client can still log in and raise
@@ -483,11 +184,13 @@ const RING_BYTES_RANGE: RangeInclusive<usize> = 4 << 20..=16 << 20;
 /// Minimum size of the in-flight window and of the cache for slow followers, even if memory is
 /// scarce.
 const LOG_BUFFER_BYTES_MIN: usize = 4 << 20;
-/// Minimum for `process_memory_bytes`. A smaller number probably means that the unit was left out.
-const MEMORY_BYTES_MIN: u64 = 16 << 20;
 /// While a single command runs, request timeouts are paused and the leader keeps its role for up to
 /// this long. This covers the longest script that the default `command-time-limit` allows.
 const EXECUTION_GRACE: Duration = Duration::from_secs(180);
+
+/// The advice for a file that may not be meant for the server.
+const SERVICE_ADVICE: &str =
+    "If this file is for a service of your own, set `service = \"NAME\"` under [replica]";
 
 impl Config {
     /// Reads and checks a file. Relative paths in it are resolved against its directory.
@@ -495,26 +198,36 @@ impl Config {
     /// # Errors
     /// If the file is unreadable, or as [`Config::parse`] and [`Config::check`].
     pub fn read(path: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(path).map_err(|error| {
-            let advice = match error.kind() {
-                std::io::ErrorKind::PermissionDenied => "Run this as a user who can read it",
-                _ => "Give the path of a TOML file, such as DIR/replica.toml",
-            };
-            anyhow!("cannot read the configuration file {}: {error}. {advice}", path.display())
-        })?;
-        if toml::from_str::<crate::local::manifest::Manifest>(&text).is_ok() {
-            bail!(
-                "{} belongs to `quorate cluster`, and is not a replica's configuration file. To \
-                 use that cluster, pass its directory with --dir instead. To create configuration \
-                 files for `quorate serve`, run `quorate setup`",
-                path.display()
-            );
-        }
-        let mut config = Self::parse(&text).with_context(|| path.display().to_string())?;
-        let path = std::path::absolute(path)?;
-        config.resolve_paths(path.parent().unwrap_or(&path));
-        config.check()?;
+        let (common, RedisSections { client, limits }) =
+            common::Config::read_with(path).map_err(|error| explain_file(path, &error))?;
+        let mut config = Self { common, client, limits };
+        let checked = config.client.resolve_paths(path).and_then(|()| config.check());
+        checked.map_err(|error| anyhow!("{}: {error:#}", path.display()))?;
         Ok(config)
+    }
+
+    /// Like [`Config::read`], but also accepts the file of a library service, for the commands that
+    /// work on any replica.
+    ///
+    /// # Errors
+    /// If the file is valid for neither.
+    pub fn read_any(path: &Path) -> Result<Self> {
+        Self::read(path).or_else(|error| {
+            let Some((mut common, own)) = read_common(path) else { return Err(error) };
+            // A mistake in the server's sections doesn't make the file a service's.
+            let has_redis_sections = own.contains_key("client") || own.contains_key("limits");
+            if common.replica.service.is_none() && has_redis_sections {
+                return Err(error);
+            }
+            common.replica.service.get_or_insert_default();
+            Ok(Self { common, ..Self::default() })
+        })
+    }
+
+    /// Whether the file is for a library service, and not for the server.
+    #[must_use]
+    pub fn is_service(&self) -> bool {
+        self.replica.service.is_some()
     }
 
     /// Parses the text of a file.
@@ -523,174 +236,9 @@ impl Config {
     /// Reports the first error with its line number, and suggests the closest match for an unknown
     /// key.
     pub fn parse(text: &str) -> Result<Self> {
-        if let Err(error) = text.parse::<toml::Table>() {
-            bail!(suggestion::explain_syntax(&error, text));
-        }
-        toml::from_str(text).map_err(|error| anyhow!(suggestion::explain(&error)))
-    }
-
-    /// Checks that the values are valid and consistent.
-    ///
-    /// # Errors
-    /// If a value is invalid. The message gives the key and says what to write instead.
-    pub fn check(&self) -> Result<()> {
-        let node = self.replica.node;
-
-        if self.member(node).is_none() {
-            bail!(
-                "replica.node is {node}, but no [[member]] has this ID: correct replica.node, or \
-                 add a [[member]] table for this replica"
-            );
-        }
-        network::check_addresses(self)?;
-        check_transport(self.replica.transport).context("replica.transport")?;
-        check_followers(self).context("unstable.followers")?;
-        if let Some(core) = self.replica.dedicated_core.filter(|core| cpu_number(*core).is_none()) {
-            bail!(
-                "replica.dedicated_core is {core}, but this process does not have that many CPUs: \
-                 use -1 for the last CPU"
-            );
-        }
-        let client = &self.client;
-        if client.tls_certificate.is_some() != client.tls_key.is_some() {
-            bail!(
-                "client TLS needs a certificate and a key: set both client.tls_certificate and \
-                 client.tls_key"
-            );
-        }
-        if client.tls_ca.is_some() && client.tls_certificate.is_none() {
-            bail!("client.tls_ca requires client.tls_certificate and client.tls_key");
-        }
-        let ReplicaConfig { tls_certificate, tls_key, tls_ca, .. } = &self.replica;
-        let files = [tls_certificate, tls_key, tls_ca].into_iter().filter(|file| file.is_some());
-        if ![0, 3].contains(&files.count()) {
-            bail!(
-                "TLS between replicas is only partly configured: set all of \
-                 replica.tls_certificate, replica.tls_key and replica.tls_ca, or none of them"
-            );
-        }
-        let is_rdma = self.replica.transport == TransportKind::Rdma;
-        if is_rdma && tls_certificate.is_some() && !self.rdma.trusted_fabric {
-            bail!(
-                "TLS between replicas is configured, but RDMA would carry the log in clear text: \
-                 set replica.transport = \"tcp\", or set rdma.trusted_fabric = true if nobody else \
-                 can read or write on the RDMA fabric"
-            );
-        }
-        if !client.tls_only && client.tls_certificate.is_none() {
-            bail!(
-                "client.tls_only has no effect without client.tls_certificate: remove it, or \
-                 configure a certificate"
-            );
-        }
-        if client.listen_rdma.is_some() {
-            check_transport(TransportKind::Rdma).context("client.listen_rdma")?;
-            if client.tls_only && client.tls_certificate.is_some() {
-                bail!(
-                    "RDMA client connections do not support TLS: remove client.listen_rdma, or \
-                     allow plaintext with client.tls_only = false"
-                );
-            }
-        }
-        if let Some(timeout) = self.rdma.stall_timeout.filter(|it| *it < STALL_TIMEOUT_MIN) {
-            bail!(
-                "rdma.stall_timeout is {timeout:?}, which is too short: use {STALL_TIMEOUT_MIN:?} \
-                 or more"
-            );
-        }
-        if self.replica.transport == TransportKind::Tcp && !self.rdma.is_default() {
-            bail!(
-                "[rdma] has no effect with the TCP transport: set replica.transport = \"rdma\", \
-                 or remove the section"
-            );
-        }
-        ensure!(
-            !self.rdma.required || self.replica.transport == TransportKind::Rdma,
-            "RDMA is required, but not selected: set replica.transport = \"rdma\", or remove \
-             rdma.required"
-        );
-        if !VALUE_BYTES_RANGE.contains(&self.value_bytes_max()) {
-            let (min, max) = VALUE_BYTES_RANGE.into_inner();
-            let [min, max] = [min, max].map(|bytes| ByteSize(bytes as u64));
-            bail!(
-                "client.value_bytes_max is {} bytes, which is out of range: use {min} to {max}, \
-                 so that a follower can forward any value to the leader",
-                self.value_bytes_max()
-            );
-        }
-        if let Some(bytes @ ..MEMORY_BYTES_MIN) = self.limits.process_memory_bytes {
-            bail!(
-                "limits.process_memory_bytes is {bytes} bytes, which is too small: use {} or more, \
-                 for example \"4GiB\"",
-                ByteSize(MEMORY_BYTES_MIN)
-            );
-        }
-        check_segment(self.unstable.segment_bytes).context("unstable.segment_bytes")?;
-        self.check_magnitudes()?;
-        self.check_node_options()
-    }
-
-    /// Rejects values that can only come from a wrong unit, such as `"500m"` for `"500ms"`.
-    fn check_magnitudes(&self) -> Result<()> {
-        let Self { checkpoints, client, limits, timers, unstable, .. } = self;
-        let [micros, seconds] = [Duration::from_micros, Duration::from_secs];
-        for (key, time, min, max) in [
-            ("timers.heartbeat", timers.heartbeat, micros(10), seconds(100)),
-            ("timers.election_timeout", timers.election_timeout, micros(30), seconds(300)),
-            ("unstable.spin", unstable.spin, Duration::ZERO, seconds(10)),
-        ] {
-            if let Some(time) = time.filter(|time| !(min..=max).contains(time)) {
-                bail!(
-                    "{key} is {time:?}, which is out of range: use {min:?} to {max:?} (note that \
-                     \"m\" means minutes and \"ms\" milliseconds)"
-                );
-            }
-        }
-        for (key, bytes) in [
-            ("limits.dataset_bytes_max", limits.dataset_bytes_max),
-            ("checkpoints.log_bytes", checkpoints.log_bytes),
-            ("checkpoints.history_bytes", checkpoints.history_bytes),
-            ("checkpoints.bytes_per_second", checkpoints.bytes_per_second),
-        ] {
-            if let Some(bytes @ 1..10_000) = bytes {
-                bail!("{key} is only {bytes} bytes: did you mean \"{bytes}MiB\"?");
-            }
-        }
-        ensure!(
-            client.buffer_bytes_max.is_none_or(|bytes| bytes >= 32 << 20),
-            "client.buffer_bytes_max must be at least \"32MiB\""
-        );
-        ensure!(
-            self.replica.storage_backend != StorageBackend::Memory
-                || checkpoints.history.is_none_or(|history| history.is_zero()),
-            "checkpoints.history has no effect with storage_backend = \"memory\": remove it"
-        );
-        ensure!(self.replica.protocol_max != Some(0), "replica.protocol_max must be at least 1");
-        Ok(())
-    }
-
-    /// Runs the library's checks, and reports their errors in terms of this file's keys.
-    fn check_node_options(&self) -> Result<()> {
-        let options = self.node_options();
-        let Err(error) = options.check() else { return Ok(()) };
-        let NodeOptions {
-            heartbeat_interval: heartbeat, election_timeout_min: timeout, lease, ..
-        } = options;
-        match error.option {
-            "heartbeat_interval" => bail!(
-                "timers.heartbeat is {heartbeat:?} and timers.election_timeout is {timeout:?}: \
-                 the timeout must be at least three times the heartbeat interval"
-            ),
-            "lease" => bail!(
-                "timers.lease is {lease:?}: it must be between three heartbeats ({:?}) and \
-                 timers.election_timeout ({timeout:?}), or 0 to disable leases",
-                3 * heartbeat
-            ),
-            "checkpoints_kept" => bail!("checkpoints.keep is 0: it must be at least 1"),
-            "request_timeout" => bail!("client.{}", error.message),
-            "batch_bytes_max" | "window_bytes_max" => bail!("unstable.{}", error.message),
-            _ => bail!(error.message),
-        }
+        let (common, RedisSections { client, limits }) =
+            common::Config::parse_with(text).map_err(|error| explain(&error))?;
+        Ok(Self { common, client, limits })
     }
 
     /// The value size limit for a new cluster. The default fits a 10 MB job in base64, which is how
@@ -702,55 +250,162 @@ impl Config {
         self.client.value_bytes_max.unwrap_or(by_memory)
     }
 
-    /// The member with this ID.
+    /// The address at which clients reach the member with this ID.
     #[must_use]
-    pub fn member(&self, node: u16) -> Option<&MemberConfig> {
-        self.members.iter().find(|member| member.node == node)
+    pub fn client_address(&self, node: u16) -> Option<&HostPort> {
+        self.member(node)?.client.as_ref()
+    }
+
+    /// The addresses at which clients reach the members.
+    #[must_use]
+    pub fn client_addresses(&self) -> Vec<String> {
+        self.members.iter().filter_map(|member| member.client.as_ref()).map(String::from).collect()
+    }
+
+    /// The address to listen on for Redis clients, and the key that it comes from.
+    ///
+    /// # Errors
+    /// If this replica has none, which [`Config::check`] rules out.
+    pub fn client_port(&self) -> Result<(&'static str, &HostPort)> {
+        match (&self.client.listen, self.client_address(self.replica.node)) {
+            (Some(address), _) => Ok(("client.listen", address)),
+            (None, Some(address)) => Ok(("member.client", address)),
+            (None, None) => bail!("replica {} has no client address", self.replica.node),
+        }
+    }
+
+    /// The address of the Sentinel port, if there is one.
+    ///
+    /// # Errors
+    /// If the offset doesn't lead to a port of its own.
+    pub fn sentinel_port(&self) -> Result<Option<HostPort>> {
+        let Some(offset) = self.client.sentinel_port_offset else { return Ok(None) };
+        let (_, client) = self.client_port()?;
+        match client.port().checked_add(offset).filter(|_| offset > 0) {
+            Some(port) => Ok(Some(client.with_port(port))),
+            None => bail!(
+                "cannot open the Sentinel port, {offset} ports above {client}: \
+                 client.sentinel_port_offset must be greater than 0, and the client port plus the \
+                 offset must not exceed 65535"
+            ),
+        }
+    }
+
+    /// The library's sections, with the server's defaults in place of the library's.
+    #[must_use]
+    pub fn with_defaults(&self) -> common::Config {
+        let mut common = self.common.clone();
+        if self.is_service() {
+            return common;
+        }
+        let common::Config { replica, timers, checkpoints, unstable, .. } = &mut common;
+        let (options, scale) = (self.common.node_options(), self.limits.scale());
+
+        timers.request_timeout = timers.request_timeout.or(self.client.request_timeout);
+        timers.execution_grace.get_or_insert(EXECUTION_GRACE);
+        let command_bytes = self.value_bytes_max().saturating_add(COMMAND_OVERHEAD_BYTES);
+        replica.command_bytes_max = Some(command_bytes);
+        let (min, max) = RING_BYTES_RANGE.into_inner();
+        let ring_bytes = command_bytes.saturating_mul(2).min(scale.of(max));
+        replica.ring_bytes.get_or_insert(ring_bytes.max(min).next_multiple_of(64));
+
+        let scaled = || scale.of(options.unstable.window_bytes_max).max(LOG_BUFFER_BYTES_MIN);
+        let window_bytes = *unstable.window_bytes_max.get_or_insert_with(scaled);
+        // The cache and the log tail both serve lagging followers, the cache being the faster tier.
+        unstable.cache_bytes_max.get_or_insert(window_bytes.min(options.log_tail_bytes as usize));
+
+        // Someone who lowers `log_bytes` wants to save disk space, and a history would defeat that.
+        // The other storage backends use some kind of memory, which is too scarce for one.
+        let small = 1..NodeOptions::default().checkpoint_log_bytes;
+        let saves_space =
+            small.contains(&options.checkpoint_log_bytes) && checkpoints.history_bytes.is_none();
+        if replica.storage_backend == StorageBackend::File && !saves_space {
+            checkpoints.history.get_or_insert(Duration::from_hours(1));
+        }
+        common
     }
 
     /// The replica's options.
     #[must_use]
     pub fn node_options(&self) -> NodeOptions {
-        let mut options = NodeOptions::default();
+        self.with_defaults().node_options()
+    }
 
-        self.timers.apply(&mut options);
-        options.unstable.window_bytes_max =
-            self.limits.scale().of(options.unstable.window_bytes_max).max(LOG_BUFFER_BYTES_MIN);
-        // The other storage backends use some kind of memory, which is too scarce to fill with
-        // history by default.
-        if self.replica.storage_backend == StorageBackend::File {
-            options.history = Duration::from_hours(1);
-        }
-        self.checkpoints.apply(&mut options);
-        self.unstable.apply(&mut options);
-        // The cache and the log tail both serve lagging followers, the cache being the faster tier.
-        options.unstable.cache_bytes_max =
-            options.unstable.window_bytes_max.min(options.log_tail_bytes as usize);
-        replace(&mut options.request_timeout, self.client.request_timeout);
-        options.readmit = self.replica.readmit;
-        replace(&mut options.priority, self.replica.priority);
-
-        options.command_bytes_max = self.value_bytes_max() + COMMAND_OVERHEAD_BYTES;
-        let (min, max) = RING_BYTES_RANGE.into_inner();
-        let ring_bytes = (2 * options.command_bytes_max).min(self.limits.scale().of(max));
-        options.ring_bytes = ring_bytes.max(min).next_multiple_of(64);
-        options.execution_grace = EXECUTION_GRACE;
-        let protocol_max = self.replica.protocol_max.unwrap_or(PROTOCOL_NEWEST);
-        options.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
-        options.dedicated_core = self.replica.dedicated_core.and_then(cpu_number);
-        options
+    /// A builder without credentials or ports, for working on a stopped replica.
+    #[must_use]
+    pub fn bare_builder(&self) -> quorate::Builder {
+        self.with_defaults().bare_builder()
     }
 }
 
-/// Resolves [`ReplicaConfig::dedicated_core`] to a CPU number. Negative values exist because
-/// Kubernetes assigns CPUs when a container starts, so a configuration file can't know their
-/// numbers.
-fn cpu_number(core: isize) -> Option<usize> {
-    if core >= 0 {
-        return Some(core.unsigned_abs());
+impl ClientConfig {
+    /// Resolves the paths for a configuration in `file`.
+    fn resolve_paths(&mut self, file: &Path) -> Result<()> {
+        let base = file.parent().unwrap_or(file);
+        for (key, path) in [
+            ("client.users", &mut self.users),
+            ("client.admin_login_file", &mut self.admin_login_file),
+            ("client.tls_certificate", &mut self.tls_certificate),
+            ("client.tls_key", &mut self.tls_key),
+            ("client.tls_ca", &mut self.tls_ca),
+        ] {
+            path.as_mut().map(|path| resolve_path(key, base, path)).transpose()?;
+        }
+        Ok(())
     }
-    let allowed = sched_getaffinity(None).ok()?;
-    (0..CpuSet::MAX_CPU).rev().filter(|it| allowed.is_set(*it)).nth(core.unsigned_abs() - 1)
+}
+
+/// Like [`explain`], but also recognizes files that are not meant for the server.
+fn explain_file(path: &Path, error: &ConfigError) -> anyhow::Error {
+    let is_manifest =
+        |text: String| toml::from_str::<crate::local::manifest::Manifest>(&text).is_ok();
+    if path.is_file() && quorate::text::read(path).is_ok_and(is_manifest) {
+        return anyhow!(
+            "{} belongs to `quorate cluster`, and is not a replica's configuration file. To use \
+             that cluster, pass its directory with --dir instead. To create configuration files \
+             for `quorate serve`, run `quorate setup`",
+            path.display()
+        );
+    }
+    match service_of(path) {
+        Some(name) => check::foreign_file(&name).context(path.display().to_string()),
+        None => explain(error),
+    }
+}
+
+/// The name of the library service that a valid file is for, unless it is for the server.
+#[must_use]
+pub fn service_of(path: &Path) -> Option<String> {
+    read_common(path)?.0.replica.service
+}
+
+/// Reads the library's sections and all others, unless the file is a pipe, which only works once.
+fn read_common(path: &Path) -> Option<(common::Config, toml::Table)> {
+    common::Config::read_with(path.is_file().then_some(path)?).ok()
+}
+
+/// Adds advice for someone who is used to Redis, or who has a service of their own.
+fn explain(error: &ConfigError) -> anyhow::Error {
+    let message = error.to_string();
+    let advice = [
+        (
+            "field `maxmemory`",
+            "`maxmemory` is a Redis setting: use `dataset_bytes_max` under [limits]",
+        ),
+        (
+            "field `requirepass`",
+            "`requirepass` is a Redis setting: put passwords in a users file, and set `users` \
+             under [client]",
+        ),
+        ("must be TOML", "A redis.conf does not work"),
+        ("expected `client` or `limits`", SERVICE_ADVICE),
+    ];
+    let has_suggestion = message.contains("did you mean") || message.contains("belongs under");
+    match advice.into_iter().find(|(sign, _)| message.contains(sign)) {
+        Some((_, SERVICE_ADVICE)) if has_suggestion => anyhow!(message),
+        Some((_, advice)) => anyhow!("{message}\n{advice}"),
+        None => anyhow!(message),
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! Configuring a replica with [`Builder`], and running it as a [`Replica`].
 
 mod binding;
+#[cfg(feature = "config")]
+mod check;
 
 #[cfg(feature = "client")]
 use crate::monitoring::MonitoringPort;

@@ -108,6 +108,7 @@
 //! - `rdma` replicates over RDMA. It loads libibverbs at run time, so the build doesn't need it.
 //! - `shm` replicates over shared memory, between processes on the same host.
 //! - `tls` encrypts the connections between replicas and from clients.
+//! - `config` starts replicas and clients from a configuration file, with `Builder::from_file`.
 //! - `tokio` adds `streams::AsyncStream` and `front_end::Executor`. `client` enables it.
 //!
 //! # Guarantees
@@ -157,6 +158,8 @@
 pub mod admin;
 pub mod backup;
 mod builder;
+#[cfg(feature = "config")]
+pub mod config;
 #[cfg(feature = "tokio")]
 mod executor;
 #[cfg(feature = "client")]

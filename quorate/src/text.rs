@@ -13,14 +13,23 @@ pub const FILE_BYTES_MAX: u64 = 16 << 20;
 /// # Errors
 /// Fails if the file cannot be read, is not text, or is larger than [`FILE_BYTES_MAX`].
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
+    decode(&read_bytes(path.as_ref())?)
+}
+
+/// The first half of [`read`], for a file that may also be binary.
+pub(crate) fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         let message = format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
+    Ok(bytes)
+}
 
-    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+/// The second half of [`read`].
+pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
     // UTF-16 without a byte order mark is often valid UTF-8, with a NUL after each letter.
     if is_malformed || text.contains('\0') {
         let message = "the file is not text in UTF-8, or in UTF-16 with a byte order mark";
@@ -33,7 +42,7 @@ pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
 mod tests {
     use super::*;
 
-    fn read_bytes(bytes: impl IntoIterator<Item = u8>) -> io::Result<String> {
+    fn read_saved(bytes: impl IntoIterator<Item = u8>) -> io::Result<String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, Vec::from_iter(bytes)).unwrap();
         read(&file)
@@ -43,16 +52,16 @@ mod tests {
     fn every_saved_form_gives_the_same_text() {
         for saved in ["\u{feff}a\nü\n", "\u{feff}a\r\nü\r\n"] {
             let units = || saved.encode_utf16();
-            assert_eq!(read_bytes(saved.bytes()).unwrap(), "a\nü\n");
-            assert_eq!(read_bytes(units().flat_map(u16::to_le_bytes)).unwrap(), "a\nü\n");
-            assert_eq!(read_bytes(units().flat_map(u16::to_be_bytes)).unwrap(), "a\nü\n");
+            assert_eq!(read_saved(saved.bytes()).unwrap(), "a\nü\n");
+            assert_eq!(read_saved(units().flat_map(u16::to_le_bytes)).unwrap(), "a\nü\n");
+            assert_eq!(read_saved(units().flat_map(u16::to_be_bytes)).unwrap(), "a\nü\n");
         }
     }
 
     #[test]
     fn other_encodings_and_endless_files_are_refused() {
         for bytes in [&b"caf\xe9"[..], b"a\0b\0"] {
-            assert_eq!(read_bytes(bytes.to_vec()).unwrap_err().kind(), io::ErrorKind::InvalidData);
+            assert_eq!(read_saved(bytes.to_vec()).unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
         assert_eq!(read("/dev/zero").unwrap_err().kind(), io::ErrorKind::FileTooLarge);
     }

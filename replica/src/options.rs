@@ -448,12 +448,79 @@ impl NodeOptions {
         settings
     }
 
-    /// Checks that the values are valid and consistent. A replica runs the same check when it
-    /// starts.
+    /// Checks that the values are valid and consistent, and that none looks like a mistake in its
+    /// unit. A replica runs the same check when it starts.
     ///
     /// # Errors
     /// An [`OptionError`] that names the option and says which values are allowed.
     pub fn check(&self) -> Result<(), OptionError> {
+        self.check_durations()?;
+        self.check_sizes()?;
+        self.check_usable()
+    }
+
+    fn check_durations(&self) -> Result<(), OptionError> {
+        let (zero, seconds) = (Duration::ZERO, Duration::from_secs);
+        let mut ranges = vec![
+            (
+                "heartbeat_interval",
+                self.heartbeat_interval,
+                Duration::from_micros(10)..=seconds(100),
+            ),
+            (
+                "election_timeout_min",
+                self.election_timeout_min,
+                Duration::from_micros(30)..=seconds(300),
+            ),
+            ("campaign_delay_max", self.campaign_delay_max, zero..=seconds(300)),
+            ("spin", self.unstable.spin, zero..=seconds(10)),
+        ];
+        // Whole hours and `Duration::MAX` are how people say that they don't want a limit.
+        for (name, time) in [
+            ("request_timeout", self.request_timeout),
+            ("checkpoint_replay_time", self.checkpoint_replay_time),
+        ] {
+            if !time.as_secs().is_multiple_of(3600) && time < Duration::from_hours(24 * 365) {
+                ranges.push((name, time, zero..=seconds(3600)));
+            }
+        }
+
+        let Some((name, time, range)) = ranges.into_iter().find(|it| !it.2.contains(&it.1)) else {
+            return Ok(());
+        };
+        let (min, max) = range.into_inner();
+        let mut message =
+            format!("{name} is {time:?}, which is out of range: use {min:?} to {max:?}");
+        match time.as_secs() {
+            _ if time < min => {}
+            count if count.is_multiple_of(60) => {
+                let minutes = count / 60;
+                message += &format!(". That is {minutes} minutes; did you mean {minutes}ms?");
+            }
+            count => message += &format!(". Did you mean {count}ms?"),
+        }
+        Err(OptionError::new(name, message))
+    }
+
+    fn check_sizes(&self) -> Result<(), OptionError> {
+        for (name, bytes, plausible) in [
+            ("checkpoint_log_bytes", self.checkpoint_log_bytes, 10_000),
+            ("checkpoint_bytes_per_second", self.checkpoint_bytes_per_second, 10_000),
+            ("history_bytes", self.history_bytes, 10_000),
+            // A configuration file derives the tail from `checkpoint_log_bytes`.
+            ("log_tail_bytes", self.log_tail_bytes, 10_000 / 4),
+            ("retained_log_bytes_max", self.retained_log_bytes_max, 10_000),
+        ] {
+            if (1..plausible).contains(&bytes) {
+                let message = format!("{name} is only {bytes} bytes: did you mean {bytes}MiB?");
+                return Err(OptionError::new(name, message));
+            }
+        }
+        Ok(())
+    }
+
+    /// The part of [`NodeOptions::check`] that also holds for the simulator's extreme values.
+    pub(crate) fn check_usable(&self) -> Result<(), OptionError> {
         self.check_timers()?;
 
         for (name, bytes, limit) in [
@@ -510,8 +577,12 @@ impl NodeOptions {
         let three_heartbeats = self.heartbeat_interval.saturating_mul(3);
 
         if three_heartbeats.is_zero() || election_timeout_min < three_heartbeats {
-            let message = "heartbeat_interval must be greater than 0, and the election timeout \
-                           must be at least three heartbeat intervals";
+            let message = format!(
+                "heartbeat_interval is {:?} and election_timeout_min is {election_timeout_min:?}: \
+                 the timeout must be at least three times the heartbeat interval, which must be \
+                 greater than 0",
+                self.heartbeat_interval
+            );
             return Err(OptionError::new("heartbeat_interval", message));
         }
         if self.election_timeout_max() <= election_timeout_min {
@@ -572,6 +643,28 @@ pub(crate) fn nanos(duration: Duration) -> Nanos {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wrong_units_are_refused() {
+        let check = |change: fn(&mut NodeOptions)| {
+            let mut options = NodeOptions::default();
+            change(&mut options);
+            options.check().map_err(|error| error.message)
+        };
+        let refused = |change| check(change).unwrap_err();
+        assert!(
+            refused(|it| it.election_timeout_min = Duration::from_mins(500)).ends_with("500ms?")
+        );
+        assert!(
+            refused(|it| it.election_timeout_min = Duration::from_secs(500)).ends_with("500ms?")
+        );
+        assert!(refused(|it| it.request_timeout = Duration::from_secs(5000)).ends_with("5000ms?"));
+        assert!(refused(|it| it.checkpoint_bytes_per_second = 64).ends_with("64MiB?"));
+
+        check(|it| it.request_timeout = Duration::from_hours(24)).unwrap();
+        check(|it| it.request_timeout = Duration::MAX).unwrap();
+        check(|it| it.checkpoint_log_bytes = 0).unwrap();
+    }
 
     #[test]
     fn small_states_are_written_early_and_large_ones_late() {

@@ -83,7 +83,11 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
         Command::Config(ConfigCommand::Check { file, config }) => {
             let named = file.clone().or_else(|| config.clone());
             let file = &named.unwrap_or_else(location::default_file);
-            let config = Config::read(file)?;
+            // A file that names no service must be one that `serve` accepts.
+            let config = match quorate_cli::config::service_of(file) {
+                Some(_) => Config::read_any(file)?,
+                None => Config::read(file)?,
+            };
             serve::check_files(&config)?;
             permissions::check_service_can_read(file, &config)?;
             logging::print(&format!(

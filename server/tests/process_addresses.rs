@@ -70,7 +70,7 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     cluster.kill(four);
     let config = &mut cluster.replica(four).config;
     for member in config.members.iter_mut().filter(|member| member.node == four) {
-        (member.peer, member.client) = (peer.clone(), client.clone());
+        (member.peer, member.client) = (peer.parse().unwrap(), Some(client.parse().unwrap()));
     }
     cluster.restart(four);
     let addresses = cluster.addresses().join(",");

@@ -162,8 +162,8 @@ fn directory_of_another_replica_or_cluster_or_in_use_is_rejected() {
     // A running replica's directory, used by a second process with different ports.
     let mut second = cluster.replicas[0].config.clone();
     let ports = Ports::reserve();
-    second.members[0].peer = ports.peer(1);
-    second.members[0].client = ports.client(1);
+    second.members[0].peer = ports.member(1).peer;
+    second.members[0].client = ports.member(1).client;
     let file = cluster.root.path().join("second.toml");
     fs::write(&file, toml::to_string(&second).expect("TOML")).expect("a configuration");
     let printed = stderr_of(&serve(&file));

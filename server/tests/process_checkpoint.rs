@@ -17,7 +17,7 @@ const LOG_BYTES: u64 = 512 << 10;
 pub(crate) fn frequent_checkpoints(config: &mut Config) {
     config.client.value_bytes_max = Some(64 << 10);
     config.unstable.batch_bytes_max = Some(64 << 10);
-    config.unstable.segment_bytes = SEGMENT;
+    config.unstable.segment_bytes = Some(SEGMENT);
     config.checkpoints.log_bytes = Some(LOG_BYTES);
     config.checkpoints.history_bytes = Some(4 * LOG_BYTES);
     config.checkpoints.bytes_per_second = Some(0);

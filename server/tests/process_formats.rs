@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// One replica that has not started, and its data directory.
 fn replica() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::prepare_of(1, "formats", "file", |config| {
-        config.unstable.segment_bytes = 256 << 10;
+        config.unstable.segment_bytes = Some(256 << 10);
     });
     let directory = cluster.replica(1).config.replica.directory.clone();
     (cluster, directory)

@@ -28,7 +28,7 @@ fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
     let mut cluster = Cluster::prepare("limits-unequal", "file", |config| {
         let node = usize::from(config.replica.node);
         config.client.value_bytes_max = Some(node * MIB);
-        config.unstable.segment_bytes = (node * MIB / 4) as u64;
+        config.unstable.segment_bytes = Some((node * MIB / 4) as u64);
         config.unstable.window_bytes_max = Some(node * 1000);
     });
     cluster.start_all();

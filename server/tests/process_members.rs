@@ -239,7 +239,7 @@ fn membership_changes_under_a_constant_load() {
     let storage_backend =
         std::env::var("QUORATE_STORAGE_BACKEND").unwrap_or_else(|_| "file".into());
     let mut cluster = Cluster::prepare("members-load", &storage_backend, |config| {
-        config.unstable.segment_bytes = 64 << 20;
+        config.unstable.segment_bytes = Some(64 << 20);
         config.checkpoints.log_bytes = Some(0);
         config.checkpoints.replay_time = Some(Duration::ZERO);
     });

@@ -38,7 +38,7 @@ pub(crate) fn start_with_endpoints(name: &str) -> (Cluster, Vec<String>) {
     let ports = process::Ports::reserve();
     let endpoints: Vec<_> = (1..=3).map(|node| ports.client(node)).collect();
     let mut cluster = Cluster::prepare(name, "file", |config| {
-        config.metrics.listen = Some(ports.client(config.replica.node));
+        config.metrics.listen = Some(ports.client(config.replica.node).parse().unwrap());
     });
     cluster.start_all();
     for endpoint in &endpoints {
@@ -99,7 +99,7 @@ fn probes_and_metrics_follow_the_state_of_the_cluster() {
     let ports = process::Ports::reserve();
     let endpoint = ports.client(1);
     let mut cluster = Cluster::prepare("monitoring-http", "memory", |config| {
-        config.metrics.listen = (config.replica.node == 1).then(|| endpoint.clone());
+        config.metrics.listen = (config.replica.node == 1).then(|| endpoint.parse().unwrap());
     });
     cluster.restart(1);
     wait("the endpoint", process::PATIENCE, || TcpStream::connect(&endpoint).ok());
@@ -146,7 +146,7 @@ fn page_after_requests() -> String {
     let ports = process::Ports::reserve();
     let endpoint = ports.client(1);
     let mut cluster = Cluster::prepare_of(1, "monitoring-metrics", "file", |config| {
-        config.metrics.listen = Some(endpoint.clone());
+        config.metrics.listen = Some(endpoint.parse().unwrap());
     });
     cluster.start_all();
     cluster.leader();

@@ -58,7 +58,7 @@ fn start_with_rdma_clients(name: &str) -> (Cluster, Nics, Process, Vec<String>) 
     let targets = cluster.addresses();
     for (replica, address) in cluster.replicas.iter_mut().zip(&targets) {
         replica.config.replica.trusted_network = true;
-        replica.config.client.listen_rdma = Some(address.clone());
+        replica.config.client.listen_rdma = Some(address.parse().unwrap());
     }
     cluster.start_all();
     cluster.leader();

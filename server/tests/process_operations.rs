@@ -208,10 +208,10 @@ fn files_of_the_cluster_command_are_private() {
 fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
     let metrics = quorate_rig::loopback_addresses(1).remove(0).to_string();
     let mut cluster = Cluster::prepare_of(1, "operations-files", "file", |config| {
-        config.metrics.listen = Some(metrics.clone());
+        config.metrics.listen = Some(metrics.parse().unwrap());
         // The Sentinel uses the client port that is reserved for replica 2.
         config.client.sentinel_port_offset = Some(1);
-        config.unstable.segment_bytes = 1 << 20;
+        config.unstable.segment_bytes = Some(1 << 20);
         config.client.value_bytes_max = Some(64 << 10);
         config.client.request_timeout = Some(Duration::from_millis(1_000));
     });
@@ -232,7 +232,7 @@ fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
     writer.insist("PING");
     let mut observer = Client::new(&cluster.address(1)).timeout(process::PATIENCE);
     observer.insist("PING");
-    let peer = cluster.replica(1).config.members[0].peer.clone();
+    let peer = cluster.replica(1).config.members[0].peer.to_string();
     let ports = [cluster.address(1), cluster.ports.client(2), metrics, peer];
     let connect = |address| TcpStream::connect(address).expect("the port is open");
     let idle: Vec<_> = ports.iter().flat_map(|port| [port; 100].map(connect)).collect();
@@ -275,7 +275,7 @@ fn newcomers_take_anonymous_descriptors() {
     let metrics = quorate_rig::loopback_addresses(1).remove(0).to_string();
     let mut cluster = Cluster::prepare_of(1, "operations-newcomers", "memory", |config| {
         config.client.users = Some(users.clone());
-        config.metrics.listen = Some(metrics.clone());
+        config.metrics.listen = Some(metrics.parse().unwrap());
     });
     cluster.replica(1).descriptors = Some(512);
     cluster.spawn_all();

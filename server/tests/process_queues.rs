@@ -196,7 +196,7 @@ fn scripts_whose_replies_exceed_a_log_entry_together_run_once_and_in_order() {
 #[test]
 fn a_quiescent_sentinel_stops_naming_a_leader_that_hangs() {
     let mut cluster = Cluster::prepare("hung-leader", "memory", |config| {
-        config.unstable.quiesce = true;
+        config.unstable.quiesce = Some(true);
     });
     cluster.start_all();
     let leader = cluster.leader();

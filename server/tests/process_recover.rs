@@ -47,7 +47,7 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     let mut cluster = Cluster::prepare_of(5, "recover", "file", |config| {
         config.client.value_bytes_max = Some(64 << 10);
         config.unstable.batch_bytes_max = Some(64 << 10);
-        config.unstable.segment_bytes = 512 << 10;
+        config.unstable.segment_bytes = Some(512 << 10);
         config.checkpoints.keep = Some(1);
         // A short log tail and a small cache, so that new members need a checkpoint.
         config.checkpoints.log_bytes = Some(1 << 20);

@@ -53,7 +53,7 @@ fn directory_is_replayed_to_any_slot_and_not_changed() {
     let mut cluster = Cluster::prepare("replay", "file", |config| {
         config.client.value_bytes_max = Some(64 << 10);
         config.unstable.batch_bytes_max = Some(64 << 10);
-        config.unstable.segment_bytes = 512 << 10;
+        config.unstable.segment_bytes = Some(512 << 10);
         config.checkpoints.log_bytes = Some(0);
     });
     cluster.start_all();
@@ -140,7 +140,7 @@ fn unreachable_slots_are_rejected_with_the_available_range() {
     let mut cluster = Cluster::prepare("replay-trimmed", "file", |config| {
         config.client.value_bytes_max = Some(64 << 10);
         config.unstable.batch_bytes_max = Some(64 << 10);
-        config.unstable.segment_bytes = 512 << 10;
+        config.unstable.segment_bytes = Some(512 << 10);
         config.checkpoints.log_bytes = Some(256 << 10);
         config.checkpoints.bytes_per_second = Some(0);
         config.checkpoints.history_bytes = Some(1 << 20);
@@ -275,7 +275,7 @@ fn find(directory: &str, command: &str) -> Vec<(String, String)> {
 #[ignore = "slow"]
 fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
     let mut cluster = Cluster::prepare("undo", "file", |config| {
-        config.unstable.segment_bytes = 256 << 10;
+        config.unstable.segment_bytes = Some(256 << 10);
         config.checkpoints.log_bytes = Some(128 << 10);
         config.checkpoints.history = Some(std::time::Duration::from_hours(1));
     });
@@ -374,7 +374,7 @@ fn a_command_that_a_later_leader_has_replaced_is_not_offered_for_a_restore() {
 #[cfg(feature = "scripts")]
 fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
     let mut cluster = Cluster::prepare_of(1, "undo-nested", "file", |config| {
-        config.unstable.segment_bytes = 256 << 10;
+        config.unstable.segment_bytes = Some(256 << 10);
         config.client.value_bytes_max = Some(64 << 10);
         config.unstable.batch_bytes_max = Some(64 << 10);
     });

@@ -107,7 +107,7 @@ impl Generated {
     }
 
     fn http_address(&self) -> String {
-        Config::read(&self.file(1, "replica.toml")).unwrap().metrics.listen.unwrap()
+        Config::read(&self.file(1, "replica.toml")).unwrap().common.metrics.listen.unwrap().into()
     }
 
     /// Asserts that a load balancer would keep replica 1, but a rolling restart would stop.

@@ -28,7 +28,7 @@ impl Drop for Disk {
 /// systems.
 fn start(name: &str, sizes_mib: [u64; 3]) -> Option<(Cluster, Vec<Disk>)> {
     let mut cluster = Cluster::prepare(name, "emulated", |config| {
-        config.unstable.segment_bytes = 2 * MIB;
+        config.unstable.segment_bytes = Some(2 * MIB);
         config.client.value_bytes_max = Some(MIB as usize);
         config.replica.directory.push("data");
     });

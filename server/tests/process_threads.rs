@@ -104,7 +104,7 @@ fn the_log_reuses_its_segments_instead_of_zeroing_new_ones() {
     const VALUE_BYTES: usize = 28_000;
     const RECORD_BYTES: u64 = 28 << 10;
     let (_cluster, mut client, process) = start_one("recycling", "file", |config| {
-        config.unstable.segment_bytes = 2 << 20;
+        config.unstable.segment_bytes = Some(2 << 20);
         config.checkpoints.log_bytes = Some(2 << 20);
         config.checkpoints.history_bytes = Some(16 << 20);
     });

@@ -138,7 +138,7 @@ fn a_cluster_of_the_release_is_upgraded_and_downgraded_under_load() {
         // Each binary has to read the other's checkpoints, and fetch them from it.
         config.unstable.checkpoint_slots = Some(100);
         config.checkpoints.log_bytes = Some(64 << 10);
-        config.unstable.segment_bytes = 64 << 10;
+        config.unstable.segment_bytes = Some(64 << 10);
         config.replica.protocol_max = Some(RELEASED_PROTOCOL);
     });
     cluster.replicas.iter_mut().for_each(|replica| replica.binary.clone_from(&released));

@@ -201,8 +201,8 @@ fn unauthenticated_connections_cannot_lock_users_out_of_any_port() {
     let mut cluster = Cluster::prepare("pending-logins", "memory", |config| {
         config.client.users = Some(users.clone());
         config.client.connections_max = Some(20);
-        config.metrics.listen = (config.replica.node == 1).then(|| metrics.to_string());
-        peer.get_or_init(|| config.members[0].peer.clone());
+        config.metrics.listen = (config.replica.node == 1).then(|| metrics.parse().unwrap());
+        peer.get_or_init(|| config.members[0].peer.to_string());
     });
     cluster.restart(1);
     let ports = [cluster.address(1), metrics.to_string(), peer.get().unwrap().clone()];

@@ -30,9 +30,9 @@ pub(crate) fn manifest(args: &ClusterArgs, storage_backend: &str) -> Manifest {
 
 /// The protocol settings of a cluster with these timers.
 pub(crate) fn settings(timers: &TimerConfig) -> NodeOptions {
-    let mut settings = NodeOptions::default();
-    timers.apply(&mut settings);
-    settings
+    let mut config = quorate::config::Config::default();
+    config.timers = timers.clone();
+    config.node_options()
 }
 
 /// Creates a temporary directory on the disk under test.

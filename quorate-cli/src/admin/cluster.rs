@@ -8,8 +8,8 @@ use crate::config::location::{self, PACKAGED_CONFIG};
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
 use crate::local::selection::Selection;
-use anyhow::{Context, Result};
-use quorate::Secret;
+use anyhow::{Context, Result, ensure};
+use quorate::config::read_secret;
 use quorate::status::Status;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -64,14 +64,37 @@ impl Cluster {
     ///
     /// # Errors
     /// When a file cannot be read, or the members have no port for admin requests.
-    pub fn from_file(path: &Path, _secret_file: Option<&Path>) -> Result<Self> {
-        Ok(Self::from_config(&Config::read(path)?))
+    pub fn from_file(path: &Path, secret_file: Option<&Path>) -> Result<Self> {
+        Self::from_file_for(&[], path, secret_file)
+    }
+
+    /// Like [`Cluster::from_file`]. A server may have both kinds of port, so `wanted` has the
+    /// addresses that the user has named.
+    fn from_file_for(wanted: &[String], path: &Path, secret_file: Option<&Path>) -> Result<Self> {
+        let config = Config::read_any(path)?;
+        let addresses: Vec<String> = config.admin_addresses().iter().map(String::from).collect();
+        let wants_redis = config.client_addresses().iter().any(|at| wanted.contains(at));
+        if !config.is_service() && (addresses.is_empty() || wants_redis) {
+            return Ok(Self::from_config(&config));
+        }
+        let path = path.display();
+        ensure!(
+            !addresses.is_empty() || !wanted.is_empty(),
+            "{path} has no address for administration: set `admin` in each [[member]] table and \
+             `secret_file` under [admin], and restart the replicas. If the file is for the Redis \
+             server, run `quorate config check` on it"
+        );
+        let secret_file =
+            secret_file.or(config.admin.secret_file.as_deref()).with_context(|| {
+                format!("{path} has no admin.secret_file: set it, or pass --admin-secret-file")
+            })?;
+        Self::at_admin_ports(addresses, secret_file)
     }
 
     /// The Redis ports of the server's members.
     #[must_use]
     pub fn from_config(config: &Config) -> Self {
-        let addresses = config.members.iter().map(|member| member.client.clone()).collect();
+        let addresses = config.client_addresses();
         let local = Selection::owner_of(&config.replica.directory);
         Self::new(addresses, Access { carrier: Carrier::Redis(Some(config.clone().into())), local })
     }
@@ -82,7 +105,7 @@ impl Cluster {
     /// When a file cannot be read.
     pub fn with_credentials(addresses: &[String], credentials: &CredentialArgs) -> Result<Self> {
         let cluster = match (&credentials.config, credentials.admin_secret_file.as_deref()) {
-            (Some(path), secret_file) => Self::from_file(path, secret_file)?,
+            (Some(path), secret_file) => Self::from_file_for(addresses, path, secret_file)?,
             (None, Some(file)) => Self::at_admin_ports(Vec::new(), file)?,
             (None, None) => return Ok(Self::at(addresses)),
         };
@@ -95,12 +118,13 @@ impl Cluster {
     pub fn at(addresses: &[impl AsRef<str>]) -> Self {
         let addresses: Vec<String> = addresses.iter().map(|at| at.as_ref().to_owned()).collect();
         let is_listed = |known: &Self| addresses.iter().any(|at| known.addresses.contains(at));
-        let known = Self::from_file(&location::default_file(), None).ok().filter(is_listed);
+        let known = Self::from_file_for(&addresses, &location::default_file(), None);
+        let known = known.ok().filter(is_listed);
         Self { addresses, access: known.map(|known| known.access).unwrap_or_default() }
     }
 
     fn at_admin_ports(addresses: Vec<String>, secret_file: &Path) -> Result<Self> {
-        let secret = Secret::new(quorate::text::read(secret_file)?.trim());
+        let secret = read_secret(secret_file)?;
         Ok(Self::new(addresses, Access { carrier: Carrier::AdminPort(secret), local: None }))
     }
 

@@ -392,7 +392,7 @@ impl Client {
 /// member at a time. With `prune`, it removes all other members last, so the cluster never becomes
 /// smaller than the list in the file.
 fn ensure(file: &Path, prune: bool, args: &MemberArgs) -> Result<()> {
-    let wanted = Config::read(file)?.members;
+    let wanted = Config::read_any(file)?.common.members;
     let mut cluster = if args.cluster.is_empty() {
         Client::at(Cluster::from_file(file, args.cluster.admin_secret_file.as_deref())?, args)
     } else {
@@ -434,8 +434,8 @@ fn ensure(file: &Path, prune: bool, args: &MemberArgs) -> Result<()> {
 
 /// Returns whether a change was necessary.
 fn ensure_member(cluster: &mut Client, wanted: &MemberConfig) -> Result<bool> {
-    let MemberConfig { node, peer, client } = wanted;
-    let wanted = address(*node, Some(peer), Some(client));
+    let MemberConfig { node, peer, client, .. } = wanted;
+    let wanted = address(*node, Some(&peer.into()), client.as_ref().map(String::from).as_ref());
     let members = cluster.finalized(0)?;
 
     if !is_voter(&members, wanted.node) {

@@ -3,6 +3,7 @@
 use super::Config;
 use crate::shell::quoted;
 use anyhow::{Result, anyhow, bail};
+use quorate::config::PACKAGED_STATE_DIRECTORY;
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::collections::BTreeSet;
@@ -20,14 +21,22 @@ fn open_to_everybody(file: &Path) -> String {
     format!("{0} is accessible to every user on this host: run `chmod o= {0}`", quoted(file))
 }
 
+/// The private keys and secrets that a replica reads.
+fn private_files(config: &Config) -> Vec<&PathBuf> {
+    let (replica, admin, remote) = (&config.replica, &config.admin, &config.remote);
+    let remote = remote.iter().flat_map(|remote| [&remote.secret_file, &remote.tls_key]);
+    let files =
+        [&replica.tls_key, &config.client.tls_key, &replica.secret_file, &admin.secret_file];
+    files.into_iter().chain(remote).flatten().collect()
+}
+
 /// Checks that no private key, secret or login is accessible to every user.
 ///
 /// # Errors
 /// If one is. The message gives the file and the command that fixes it.
 pub fn check_keys_are_private(config: &Config) -> Result<()> {
-    let Config { replica, client, .. } = config;
-    let keys = [&replica.tls_key, &client.tls_key, &replica.secret_file, &client.admin_login_file];
-    match keys.into_iter().flatten().find(|key| is_open_to_everybody(key)) {
+    let mut keys = private_files(config).into_iter().chain(&config.client.admin_login_file);
+    match keys.find(|key| is_open_to_everybody(key)) {
         Some(key) => bail!(open_to_everybody(key)),
         None => Ok(()),
     }
@@ -49,17 +58,18 @@ pub fn warn_about_open_credentials(config: &Config) {
 /// # Errors
 /// If any file is unreadable. The message lists the files and the commands that fix them.
 pub fn check_service_can_read(config_file: &Path, config: &Config) -> Result<()> {
-    let Config { replica, client, .. } = config;
+    let (replica, remote, client) = (&config.replica, &config.remote, &config.client);
     check_data_owner(&replica.directory)?;
     let data = replica.directory.ancestors().find_map(|path| Some((path, path.metadata().ok()?)));
     let Some((data, owner)) = data.filter(|(_, it)| it.uid() != 0 && geteuid().is_root()) else {
         return Ok(());
     };
-    let named = [&replica.secret_file, &replica.tls_certificate, &replica.tls_key, &replica.tls_ca]
+    let named = [&replica.tls_certificate, &replica.tls_ca]
         .into_iter()
-        .chain([&client.users, &client.tls_certificate, &client.tls_key, &client.tls_ca]);
+        .chain([&client.users, &client.tls_certificate, &client.tls_ca])
+        .chain(remote.iter().flat_map(|remote| [&remote.tls_certificate, &remote.tls_ca]));
     let mut files = vec![std::path::absolute(config_file)?];
-    files.extend(named.flatten().cloned());
+    files.extend(named.flatten().chain(private_files(config)).cloned());
 
     let (user, group) = (owner.uid(), owner.gid());
     // On Linux each thread has its own credentials.
@@ -85,7 +95,7 @@ pub fn check_service_can_read(config_file: &Path, config: &Config) -> Result<()>
 /// when root runs a restore.
 fn check_data_owner(directory: &Path) -> Result<()> {
     let owner = |path: &Path| path.metadata().ok().map(|metadata| metadata.uid());
-    let is_packaged = directory.starts_with(super::location::PACKAGED_STATE_DIRECTORY);
+    let is_packaged = directory.starts_with(PACKAGED_STATE_DIRECTORY);
     let parent = directory.parent().filter(|parent| owner(parent).is_some_and(|user| user != 0));
     match parent.filter(|_| is_packaged && owner(directory) == Some(0)) {
         Some(parent) => bail!(

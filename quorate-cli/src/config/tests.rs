@@ -1,6 +1,7 @@
 //! Tests of valid configuration files, and of the errors for invalid ones.
 
 use super::*;
+use quorate::config::{CheckpointConfig, RdmaConfig, UnstableConfig};
 
 const MINIMAL: &str = r#"
     [replica]
@@ -20,21 +21,6 @@ fn minimal_file_gets_all_defaults_and_survives_a_round_trip() {
     assert_eq!(config.value_bytes_max(), 16 << 20);
     let text = toml::to_string(&config).unwrap();
     assert_eq!(Config::parse(&text).unwrap(), config);
-}
-
-#[test]
-fn paths_are_relative_to_the_file_and_packaged_data_is_in_var_lib() {
-    let text = MINIMAL.replace("directory = \"data\"", "secret_file = 'secret'");
-    for (base, data) in [
-        ("/etc/quorate", "/var/lib/quorate/log"),
-        ("/etc/quorate/second", "/var/lib/quorate/second/log"),
-        ("/srv/a", "/srv/a/log"),
-    ] {
-        let mut config = Config::parse(&text).unwrap();
-        config.resolve_paths(Path::new(base));
-        assert_eq!(config.replica.directory, Path::new(data));
-        assert_eq!(config.replica.secret_file, Some(Path::new(base).join("secret")));
-    }
 }
 
 #[test]
@@ -61,34 +47,6 @@ fn errors_explain_types_and_similar_keys() {
         let message = Config::parse(&MINIMAL.replace("node = 1", wrong)).unwrap_err().to_string();
         assert!(message.contains("from 1 to 65535"), "{message}");
     }
-}
-
-#[test]
-fn an_invalid_address_is_reported_with_its_key() {
-    let check = |text: String| Config::parse(&text).unwrap().check();
-    for wrong in ["localhost", ":1", "a:65536", "[::1]", "redis://a:1"] {
-        let error = check(MINIMAL.replace("127.0.0.1:7101", wrong)).unwrap_err();
-        assert!(error.to_string().starts_with("member.peer of replica 1"), "{error}");
-        let error = check(format!("metrics.listen = '{wrong}'\n{MINIMAL}")).unwrap_err();
-        assert!(error.to_string().starts_with("metrics.listen"), "{error}");
-    }
-    for right in ["[::1]:1", "not-in-dns-yet.invalid:7101"] {
-        check(MINIMAL.replace("127.0.0.1:7101", right)).unwrap();
-    }
-}
-
-#[test]
-fn a_negative_dedicated_core_counts_from_the_last_permitted_cpu() {
-    let own = rustix::thread::sched_getcpu();
-    let mut only = CpuSet::new();
-    only.set(own);
-    rustix::thread::sched_setaffinity(None, &only).unwrap();
-
-    let mut config = Config::parse(MINIMAL).unwrap();
-    config.replica.dedicated_core = Some(-1);
-    assert_eq!(config.node_options().dedicated_core, Some(own));
-    config.replica.dedicated_core = Some(-2);
-    assert!(config.check().unwrap_err().to_string().contains("does not have that many CPUs"));
 }
 
 fn parse_with(keys: &str) -> Result<Config> {
@@ -173,19 +131,19 @@ fn passive_followers_require_rdma_and_memory_storage_backend() {
         .unwrap()
     };
     let config = passive("rdma", "memory");
-    check_followers(&config).unwrap();
+    config.check_followers().unwrap();
     assert!(config.node_options().unstable.passive);
     let text = toml::to_string(&config).unwrap();
     assert_eq!(Config::parse(&text).unwrap(), config);
     assert!(!Config::parse(MINIMAL).unwrap().node_options().unstable.passive);
-    let rejected = check_followers(&passive("tcp", "memory")).unwrap_err().to_string();
+    let rejected = passive("tcp", "memory").check_followers().unwrap_err().to_string();
     assert!(rejected.contains("transport = \"rdma\""), "{rejected}");
     for (storage_backend, reason) in [
         ("file", "survive power failure"),
         ("emulated", "survive a crash of all processes"),
         ("dax", "cannot be registered"),
     ] {
-        let rejected = check_followers(&passive("rdma", storage_backend)).unwrap_err().to_string();
+        let rejected = passive("rdma", storage_backend).check_followers().unwrap_err().to_string();
         assert!(rejected.contains(reason), "{storage_backend}: {rejected}");
         assert!(rejected.contains("storage_backend = \"memory\""), "{storage_backend}: {rejected}");
     }
@@ -221,7 +179,9 @@ fn documented_example_parses() {
     let example = page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
     let config = Config::parse(example).unwrap();
     assert!(config.check().unwrap_err().to_string().contains("[rdma] has no effect"));
-    Config { rdma: RdmaConfig::default(), ..config.clone() }.check().unwrap();
+    let mut over_tcp = config.clone();
+    over_tcp.rdma = RdmaConfig::default();
+    over_tcp.check().unwrap();
 
     // The example shows the defaults: without its overrides, the options are the same.
     let mut defaults = config.clone();
@@ -255,7 +215,7 @@ fn documented_example_parses() {
             ..files
         }
     );
-    let minimal = Config::parse(MINIMAL).unwrap().replica;
+    let minimal = Config::parse(MINIMAL).unwrap().common.replica;
     let mut replica = defaults.replica.clone();
     let files = [
         &mut replica.secret_file,
@@ -264,32 +224,37 @@ fn documented_example_parses() {
         &mut replica.tls_ca,
     ];
     assert!(files.into_iter().all(|file| file.take().is_some()));
-    let ReplicaConfig { directory, listen_peer, .. } = replica.clone();
-    assert_eq!(replica, ReplicaConfig { directory, listen_peer, ..minimal });
+    (replica.directory, replica.listen_peer) = (minimal.directory.clone(), None);
+    assert_eq!(replica, minimal);
+}
 
-    // Every key is in the example and has an entry in the reference, with the same default.
+/// The keys that the error for an unknown one lists.
+fn known_keys(header: &str) -> Vec<String> {
+    let error = Config::parse(&format!("{header}\nzzzzzz = 0")).unwrap_err().to_string();
+    let (_, expected) = error.split_once("expected").unwrap();
+    expected.split('`').skip(1).step_by(2).map(String::from).collect()
+}
+
+#[test]
+fn every_key_is_documented() {
+    let page = include_str!("../../../docs/reference/configuration.md");
+    let example = page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
+    let example: toml::Table = example.parse().unwrap();
     let tables =
-        ["replica", "client", "metrics", "timers", "limits", "rdma", "checkpoints", "unstable"];
-    // Someone who copies the example must not end up pinning the protocol version, occupying a
-    // core, or admitting clients without TLS.
-    let is_in_example =
-        |key: &String| !["protocol_max", "dedicated_core", "listen_rdma"].contains(&&**key);
-    assert!(page.contains("\n- **`listen_rdma`**"));
-    assert!(page.contains("\n- **`dedicated_core`**"));
-    let keys = tables
-        .into_iter()
-        .flat_map(|table| suggestion::known_keys(&format!("[{table}]")))
-        .filter(is_in_example);
-    for key in keys {
-        let line = example.lines().find_map(|line| line.strip_prefix(&format!("{key} = ")));
-        let value = line.unwrap_or_else(|| panic!("`{key}` is not in the example"));
+        "replica [member] admin remote client metrics timers limits rdma checkpoints unstable";
+    for (table, key) in tables.split(' ').flat_map(|table| {
+        known_keys(&format!("[{table}]")).into_iter().map(move |key| (table, key))
+    }) {
+        let section = page.split("\n## ").find(|it| it.starts_with(&format!("`[{table}]`")));
         let name = format!("**`{key}`**");
-        let entry = page.lines().find(|line| line.starts_with("- ") && line.contains(&name));
-        let entry = entry.unwrap_or_else(|| panic!("`{key}` has no entry in the reference"));
+        let entry = section.unwrap().lines().find(|it| it.starts_with("- ") && it.contains(&name));
+        let entry = entry.unwrap_or_else(|| panic!("`{table}.{key}` has no entry"));
 
-        let value = value.split_whitespace().next().unwrap().trim_matches('"');
         let default = entry.split("Default: ").nth(1);
         assert!(default.is_some() || entry.contains("Required"), "`{key}` has no default");
+        let Some(value) = example.get(table).and_then(|table| table.get(&key)) else { continue };
+        let value = value.to_string();
+        let value = value.trim_matches('"');
         let default = default.unwrap_or_default().replace([',', ' '], "");
         if default.starts_with(|first: char| first.is_ascii_digit()) {
             let rest =
@@ -306,7 +271,7 @@ fn documented_example_parses() {
 #[test]
 fn clients_over_rdma_need_permission_for_plaintext() {
     let mut config = Config::parse(MINIMAL).unwrap();
-    config.client.listen_rdma = Some("10.0.0.1:6379".into());
+    config.client.listen_rdma = Some("10.0.0.1:6379".parse().unwrap());
     config.check().unwrap();
 
     config.client.tls_certificate = Some("replica.crt".into());
@@ -335,6 +300,8 @@ fn a_value_with_the_wrong_unit_is_rejected_with_its_key() {
         ("checkpoints.log_bytes", "256", "'256KiB'"),
         ("client.buffer_bytes_max", "32", "'32MB'"),
         ("client.request_timeout", "0", "'10m'"),
+        ("client.connections_max", "0", "1"),
+        ("client.rdma_memory_max", "64", "'64mb'"),
     ] {
         let check = |value| parse_with(&format!("{key} = {value}")).unwrap().check();
         assert!(check(wrong).unwrap_err().to_string().starts_with(key), "{key}");
@@ -367,4 +334,52 @@ fn two_members_cannot_share_a_peer_address() {
     let second = "[[member]]\nnode = 2\npeer = '127.0.0.1:7101'\nclient = '127.0.0.1:7002'\n";
     let error = Config::parse(&format!("{MINIMAL}{second}")).unwrap().check().unwrap_err();
     assert!(error.to_string().contains("replicas 1 and 2 have the same peer address"), "{error}");
+}
+
+#[test]
+fn redis_timeouts_refuse_slips() {
+    for (line, meant) in [
+        ("idle_timeout = '5M'", "did you mean \"5m\""),
+        ("request_timeout = '500m'", "did you mean \"500ms\""),
+        ("outage_timeout = '3000m'", "did you mean \"3000ms\""),
+    ] {
+        let error = parse_with(&format!("client.{line}")).unwrap_err().to_string();
+        assert!(error.contains(meant), "{error}");
+    }
+    parse_with("client = { idle_timeout = '120m', outage_timeout = '24h' }").unwrap();
+}
+
+#[test]
+fn clashing_ports_are_refused() {
+    let check = |keys| {
+        let config = parse_with(keys).unwrap();
+        config.check().and_then(|()| config.check_start()).map_err(|error| error.to_string())
+    };
+    for (keys, cause) in [
+        ("client.sentinel_port_offset = 65000", "must not exceed 65535"),
+        ("client.sentinel_port_offset = 0", "greater than 0"),
+        ("client.sentinel_port_offset = 100", "member.peer and client.sentinel_port_offset"),
+        ("client.listen = '0.0.0.0:7101'", "member.peer and client.listen"),
+        ("client.listen = '192.0.2.1:7001'", "belongs to this host"),
+        ("metrics.listen = '127.0.0.1:7001'", "metrics.listen and member.client"),
+    ] {
+        assert!(check(keys).unwrap_err().contains(cause), "{keys}");
+    }
+    check("metrics.listen = '127.0.0.2:7001'").unwrap();
+}
+
+#[test]
+fn files_of_library_services_are_refused() {
+    let error = |text: String| {
+        Config::parse(&text).and_then(|config| config.check()).unwrap_err().to_string()
+    };
+    assert!(error(MINIMAL.replace("directory", "service")).contains("for the service `data`"));
+    for text in [
+        MINIMAL.replace("client =", "admin ="),
+        format!("{MINIMAL}[remote]"),
+        format!("{MINIMAL}[exchange]"),
+    ] {
+        assert!(error(text).contains("set `service ="));
+    }
+    assert!(error(format!("{MINIMAL}[limit]")).contains("did you mean `limits`?"));
 }

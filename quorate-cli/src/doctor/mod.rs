@@ -4,8 +4,6 @@
 pub(crate) mod topology;
 
 use crate::arguments::DoctorArgs;
-#[cfg(feature = "rdma")]
-use crate::config::network;
 use crate::config::{Config, TransportKind};
 use crate::hint::Hint;
 use anyhow::{Context, Result, anyhow};
@@ -78,7 +76,7 @@ pub(crate) fn system() -> String {
 }
 
 fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
-    let config = args.config.as_deref().map(Config::read).transpose()?;
+    let config = args.config.as_deref().map(Config::read_any).transpose()?;
     // A data directory that does not exist yet will be on the file system of its nearest ancestor.
     let data = config.iter().flat_map(|it| it.replica.directory.ancestors()).find(|it| it.is_dir());
     let media = media(args.dir.as_deref().or(data), found)?;
@@ -253,7 +251,7 @@ fn selection(file: &Path, config: &Config, found: &mut Findings) -> Result<Optio
     let name = file.display();
     #[cfg(feature = "rdma")]
     if config.replica.transport == TransportKind::Rdma
-        && let Some(options) = network(config).rdma_options()?
+        && let Some(options) = config.bare_builder().rdma_options()?
     {
         let selected = quorate_transport_rdma::diagnosis::selection(&options);
         match &selected {

@@ -3,7 +3,6 @@
 use crate::admin::init::{self, Grace, InitReply};
 use crate::admin::{self, Cluster, Poll};
 use crate::arguments::ClusterArgs;
-use crate::config::{check_followers, check_transport};
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
 use crate::local::processes::{ClusterProcesses, ReplicaProcess};
@@ -105,7 +104,7 @@ fn run_in(
 
 /// Loads the cluster in `directory`, or describes a new one, and applies the command-line options.
 fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
-    check_transport(args.transport).context("--transport")?;
+    args.transport.check().context("--transport")?;
 
     let existing = Manifest::read(directory)?;
     if let Some(existing) = &existing {
@@ -122,7 +121,7 @@ fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
         quiesce: true,
         timers: args.timers.config(),
     };
-    check_followers(&manifest.config(directory, 1)).context("--followers")?;
+    manifest.config(directory, 1).check_followers().context("--followers")?;
     Ok(manifest)
 }
 

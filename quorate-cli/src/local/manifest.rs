@@ -1,16 +1,15 @@
 //! The manifest file that describes a local cluster, stored in its data directory.
 
 use crate::config::memory::available_bytes;
-use crate::config::{
-    Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig, TimerConfig,
-    TransportKind, UnstableConfig,
-};
+use crate::config::{Config, Followers, MemberConfig, TimerConfig, TransportKind};
 use crate::versioned::{self, Migration};
 use anyhow::{Context, Result};
+use quorate::HostPort;
 use quorate_resp::files;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use toml::Table;
 
@@ -35,7 +34,7 @@ pub struct Manifest {
     /// Transport between replicas.
     pub transport: TransportKind,
     /// How followers vote.
-    #[serde(default, skip_serializing_if = "Followers::is_active")]
+    #[serde(default, skip_serializing_if = "is_active")]
     pub followers: Followers,
     /// Whether an idle cluster stops its heartbeats. Replicas on one machine do not need them,
     /// because a crash closes their connections.
@@ -138,19 +137,19 @@ impl Manifest {
     /// Client address of replica `node`.
     #[must_use]
     pub fn client_address(&self, node: u16) -> String {
-        format!("127.0.0.1:{}", self.base_port + node - 1)
+        loopback(self.client_port(node)).into()
     }
 
     /// Peer address of replica `node`.
     #[must_use]
     pub fn peer_address(&self, node: u16) -> String {
-        format!("127.0.0.1:{}", self.base_port + 99 + node)
+        loopback(self.peer_port(node)).into()
     }
 
     /// Address of the metrics endpoint of replica `node`.
     #[must_use]
     pub fn metrics_address(&self, node: u16) -> String {
-        format!("127.0.0.1:{}", self.metrics_port(node))
+        loopback(self.metrics_port(node)).into()
     }
 
     /// URL of replica 1's status page. The fragment lists every replica's HTTP port, so that the
@@ -161,6 +160,14 @@ impl Manifest {
         format!("http://{}/#{}", self.metrics_address(1), ports.collect::<Vec<_>>().join(","))
     }
 
+    fn client_port(&self, node: u16) -> u16 {
+        self.base_port + node - 1
+    }
+
+    fn peer_port(&self, node: u16) -> u16 {
+        self.base_port + 99 + node
+    }
+
     fn metrics_port(&self, node: u16) -> u16 {
         self.base_port + 199 + node
     }
@@ -168,45 +175,34 @@ impl Manifest {
     /// Configuration of replica `node`.
     #[must_use]
     pub fn config(&self, directory: &Path, node: u16) -> Config {
-        let members = (1..=self.replicas).map(|node| MemberConfig {
-            node,
-            peer: self.peer_address(node),
-            client: self.client_address(node),
-        });
-        Config {
-            replica: ReplicaConfig {
-                node,
-                directory: directory.join(format!("replica-{node}")).join("log"),
-                storage_backend: self.storage_backend,
-                transport: self.transport,
-                listen_peer: None,
-                secret_file: Some(directory.join(Self::SECRET_FILE_NAME)),
-                trusted_network: false,
-                tls_certificate: None,
-                tls_key: None,
-                tls_ca: None,
-                dedicated_core: None,
-                readmit: None,
-                priority: None,
-                protocol_max: None,
-            },
-            members: members.collect(),
-            client: Default::default(),
-            metrics: MetricsConfig { listen: Some(self.metrics_address(node)) },
-            timers: self.timers.clone(),
-            limits: LimitConfig {
-                process_memory_bytes: Some(available_bytes(self.replicas.into())),
-                ..LimitConfig::default()
-            },
-            rdma: Default::default(),
-            checkpoints: Default::default(),
-            unstable: UnstableConfig {
-                followers: self.followers,
-                quiesce: self.quiesce,
-                ..UnstableConfig::default()
-            },
+        let mut config = Config::default();
+        config.replica.node = node;
+        config.replica.directory = directory.join(format!("replica-{node}")).join("log");
+        config.replica.storage_backend = self.storage_backend;
+        config.replica.transport = self.transport;
+        config.replica.secret_file = Some(directory.join(Self::SECRET_FILE_NAME));
+        for node in 1..=self.replicas {
+            let mut member = MemberConfig::new(node, loopback(self.peer_port(node)));
+            member.client = Some(loopback(self.client_port(node)));
+            config.members.push(member);
         }
+        config.metrics.listen = Some(loopback(self.metrics_port(node)));
+        config.timers = self.timers.clone();
+        config.limits.process_memory_bytes = Some(available_bytes(self.replicas.into()));
+        config.unstable.followers = self.followers;
+        config.unstable.quiesce = Some(self.quiesce);
+        config.unstable.segment_bytes = Some(quorate::options::SEGMENT_BYTES);
+        config
     }
+}
+
+fn loopback(port: u16) -> HostPort {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into()
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
+fn is_active(followers: &Followers) -> bool {
+    *followers == Followers::Active
 }
 
 fn read_text(path: &Path) -> Result<Option<String>> {

@@ -132,7 +132,7 @@ impl ClusterProcesses {
                 "cannot encode the replica's configuration as TOML; use --dir to choose a \
                  directory whose path is valid UTF-8",
             )?;
-            let settings = |text: &str| toml::from_str::<Config>(text).ok();
+            let settings = |text: &str| Config::parse(text).ok();
             if !fs::read_to_string(&config).is_ok_and(|old| settings(&old) == settings(&text)) {
                 manifest::replace(&config, &text)?;
             }
@@ -196,7 +196,7 @@ impl Drop for ClusterProcesses {
 fn check_logs(manifest: &Manifest, directory: &Path) -> Result<()> {
     let mut first_error = None;
     for node in 1..=manifest.replicas {
-        let log = manifest.config(directory, node).replica.directory;
+        let log = manifest.config(directory, node).common.replica.directory;
         if log.join("superblock").exists() {
             let Err(error) = LogReader::open(&log) else { return Ok(()) };
             first_error.get_or_insert(error);

@@ -2,6 +2,7 @@
 
 use crate::config::MemberConfig;
 use anyhow::{Context, Error, Result, ensure};
+use quorate::HostPort;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -30,17 +31,18 @@ impl Host {
         PORT_OFFSETS.map(|offset| self.client_port + offset)
     }
 
-    fn address(&self, port: u16) -> String {
-        let name = &self.name;
-        if name.contains(':') { format!("[{name}]:{port}") } else { format!("{name}:{port}") }
+    fn address(&self, port: u16) -> HostPort {
+        HostPort::parse_with_default_port(&self.name, port).expect("the name has been checked")
     }
 
     pub(super) fn member(&self, node: u16) -> MemberConfig {
         let [client, peer, _] = self.ports().map(|port| self.address(port));
-        MemberConfig { node, peer, client }
+        let mut member = MemberConfig::new(node, peer);
+        member.client = Some(client);
+        member
     }
 
-    pub(super) fn metrics_address(&self) -> String {
+    pub(super) fn metrics_address(&self) -> HostPort {
         self.address(self.ports()[2])
     }
 
@@ -104,7 +106,7 @@ pub(super) fn is_dns_name(name: &str) -> bool {
 
 impl fmt::Display for Host {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.address(self.client_port))
+        self.address(self.client_port).fmt(formatter)
     }
 }
 
@@ -137,7 +139,10 @@ mod tests {
             ("[::1]:7000", "::1_7000", "[::1]:7100"),
         ] {
             let host: Host = text.parse().unwrap();
-            assert_eq!((&*host.directory_name(), &*host.member(1).peer), (directory, peer));
+            assert_eq!(
+                (&*host.directory_name(), &*host.member(1).peer.to_string()),
+                (directory, peer)
+            );
             assert_eq!(host.to_string().parse::<Host>().unwrap(), host);
         }
         for wrong in

@@ -179,8 +179,8 @@ impl Roster {
     /// The `[[member]]` tables of a configuration file.
     fn tables(&self) -> String {
         let table = |member: &Member| {
-            let MemberConfig { node, peer, client } = member.host.member(member.node);
-            format!("\n[[member]]\nnode = {node}\npeer = \"{peer}\"\nclient = \"{client}\"\n")
+            let table = toml::to_string(&member.host.member(member.node));
+            format!("\n[[member]]\n{}", table.expect("a member has only numbers and strings"))
         };
         self.members.iter().map(table).collect()
     }

@@ -76,7 +76,7 @@ impl Builder {
         Ok(Some(BoundPort { listener, runtime, secret: secret.clone(), addresses, local }))
     }
 
-    fn check_admin_secret(&self, secret: &Secret) -> Result<(), String> {
+    pub(crate) fn check_admin_secret(&self, secret: &Secret) -> Result<(), String> {
         const ADVICE: &str = "generate one with `openssl rand -hex 32`";
         if !secret.is_long_enough() {
             return Err(format!("the admin secret has fewer than 16 bytes: {ADVICE}"));

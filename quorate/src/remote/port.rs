@@ -41,7 +41,7 @@ impl Builder {
         self
     }
 
-    fn client_thread_count(&self) -> Result<usize, StartError> {
+    pub(crate) fn client_thread_count(&self) -> Result<usize, StartError> {
         match self.client_threads {
             0 => {
                 let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -72,7 +72,7 @@ impl Builder {
     }
 
     /// Returns the authentication that the client port at `address` requires.
-    fn guard(&self, address: SocketAddr) -> Result<Guard, StartError> {
+    pub(crate) fn guard(&self, address: SocketAddr) -> Result<Guard, StartError> {
         let guard = Guard {
             #[cfg(feature = "tls")]
             tls: self.client_tls.clone().or_else(|| self.tls.clone()),

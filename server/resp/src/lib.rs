@@ -53,7 +53,7 @@ pub use hard_limits::HardLimitErrors;
 pub use memory::BufferScale;
 pub use quorate::front_end::Commands;
 pub use quorate_machine::Memory;
-pub use sentinel_port::{SentinelPort, sentinel_address};
+pub use sentinel_port::SentinelPort;
 pub use session::RedisSession;
 pub use settings::{LogFilter, Settings, SizeLimits, Tls};
 pub use statistics::Statistics;

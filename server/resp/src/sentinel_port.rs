@@ -57,7 +57,7 @@ pub struct SentinelPort<B> {
 /// Adds `offset` to the port in a `host:port` address. Returns `None` if the result is not a valid
 /// port.
 #[must_use]
-pub fn sentinel_address(client_address: &str, offset: u16) -> Option<String> {
+fn sentinel_address(client_address: &str, offset: u16) -> Option<String> {
     let address = HostPort::parse_listen(client_address).ok()?;
     Some(address.with_port(address.port().checked_add(offset)?).to_string())
 }

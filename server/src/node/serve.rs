@@ -4,12 +4,13 @@ use crate::node::backend::ReplicaBackend;
 use crate::node::drift::Drift;
 use crate::node::health::{Checked, Health};
 use crate::node::listen_error;
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
+use quorate::config::{ReplicaConfig, read_secret};
 use quorate::sockets::{self, Listener};
 use quorate::tls::TlsFiles;
-use quorate::{BytesMut, NodeId, Replica, Secret, random};
+use quorate::{Builder, BytesMut, HostPort, NodeId, Replica, Secret, random};
 use quorate_cli::config::permissions;
-use quorate_cli::config::{CONNECTIONS_MAX, ClientConfig, Config, ReplicaConfig, memory, network};
+use quorate_cli::config::{CONNECTIONS_MAX, ClientConfig, Config, memory};
 use quorate_machine::KvMachine;
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::users::Users;
@@ -18,7 +19,6 @@ use quorate_store::{Command, Limits};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -32,8 +32,6 @@ const LARGE_HOST_CPUS: usize = 4;
 /// Descriptors that the replica itself has open, such as its log segments and links. They have low
 /// numbers, so they come out of the clients' share.
 const OWN_DESCRIPTORS: u64 = 64;
-/// Minimum length of the cluster secret.
-const SECRET_BYTES_MIN: usize = Secret::BYTES_MIN;
 /// How long after a signal the replica waits for a running command. Draining the clients may take
 /// the first five seconds, and container runtimes kill the process after ten.
 const STOP_TIMEOUT: Duration = Duration::from_secs(7);
@@ -200,18 +198,9 @@ async fn start(
     publisher: Publisher,
     statistics: &Arc<resp::Statistics>,
 ) -> Result<(Listener, Replica, Arc<Health>)> {
-    let Some(own) = config.member(config.replica.node) else {
-        bail!(
-            "replica.node is {}, but no [[member]] has this ID: correct replica.node, or add a \
-             [[member]] table for this replica",
-            config.replica.node
-        );
-    };
-
     // Open the ports first, because a replica that can't serve clients must not join its cluster.
-    let address = config.client.listen.as_ref().unwrap_or(&own.client);
-    let listener = Listener::open(address, sockets::Port::Clients)
-        .map_err(|error| listen_error("clients", address, client_setting(config), &error))?;
+    let (key, address) = config.client_port()?;
+    let listener = listen("clients", address, key, sockets::Port::Clients)?;
 
     let machine = KvMachine::new(Limits::default());
     #[cfg(feature = "scripts")]
@@ -229,8 +218,10 @@ async fn start(
         drift: Drift::new(config),
         outage_timeout: config.client.outage_timeout.unwrap_or(quorate_cli::config::OUTAGE_TIMEOUT),
     };
-    let secret = config.replica.secret_file.as_deref().map(read_secret).transpose()?;
-    let replica = start_replica(config, secret.clone(), machine, settings)?;
+    let builder = replica_builder(config, settings)?;
+    // Opening the log can take minutes, in which the file may change.
+    let secret = config.replica.secret_file.as_ref().and_then(|file| read_secret(file).ok());
+    let replica = builder.start(machine)?;
     let handle = replica.handle();
     let health = Health::new(handle.clone(), keyspace, checked);
     tokio::spawn(watch_credentials(config.clone(), secret, Arc::clone(&health)));
@@ -238,7 +229,7 @@ async fn start(
     tracing::info!(
         node = config.replica.node,
         clients = %listener.local_addr()?,
-        peers = %own.peer,
+        peers = config.member(config.replica.node).map(|own| tracing::field::display(&own.peer)),
         storage_backend = %status.storage_backend,
         "listening for clients; with this storage backend, {}",
         status.durability.guarantee()
@@ -255,7 +246,8 @@ async fn start(
 fn backend(config: &Config, health: Arc<Health>, broker: Arc<Broker>) -> ReplicaBackend {
     let on_follower = config.client.on_follower;
     let members = config.members.iter();
-    let members = members.map(|member| (NodeId(member.node), member.client.clone())).collect();
+    let members =
+        members.filter_map(|it| Some((NodeId(it.node), it.client.as_ref()?.into()))).collect();
     let backend = ReplicaBackend::new(health, on_follower, members, broker);
     tokio::spawn(backend.clone().follow_users());
     backend
@@ -288,83 +280,52 @@ async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
     Ok(())
 }
 
-/// The setting that determines where this replica listens for clients.
-fn client_setting(config: &Config) -> &'static str {
-    if config.client.listen.is_some() { "client.listen" } else { "member.client" }
+/// Opens the port for `what`, whose address comes from `setting`.
+fn listen(what: &str, address: &HostPort, setting: &str, port: sockets::Port) -> Result<Listener> {
+    let address = address.to_string();
+    Listener::open(&address, port).map_err(|error| listen_error(what, &address, setting, &error))
 }
 
 /// Opens the Sentinel port, if there is one. Also returns its offset from the client port.
 fn listen_as_sentinel(config: &Config) -> Result<Option<(Listener, u16)>> {
-    let own = config.member(config.replica.node);
-    let Some((offset, own)) = config.client.sentinel_port_offset.zip(own) else { return Ok(None) };
-    let client = config.client.listen.as_ref().unwrap_or(&own.client);
-    let address = resp::sentinel_address(client, offset).filter(|_| offset > 0);
-    let address = address.with_context(|| {
-        format!(
-            "cannot open the Sentinel port, {offset} ports above {client}: \
-             client.sentinel_port_offset must be greater than 0, and the client port plus the \
-             offset must not exceed 65535"
-        )
-    })?;
-    let listener = Listener::open(&address, sockets::Port::Sentinel).map_err(|error| {
-        let setting = format!("{} plus client.sentinel_port_offset", client_setting(config));
-        listen_error("Sentinel clients", &address, &setting, &error)
-    })?;
-    Ok(Some((listener, offset)))
+    let Some(address) = config.sentinel_port()? else { return Ok(None) };
+    let setting = format!("{} plus client.sentinel_port_offset", config.client_port()?.0);
+    let listener = listen("Sentinel clients", &address, &setting, sockets::Port::Sentinel)?;
+    Ok(config.client.sentinel_port_offset.map(|offset| (listener, offset)))
 }
 
 fn listen_over_rdma(_config: &ClientConfig) -> Result<Option<Box<dyn resp::StreamListener>>> {
     #[cfg(feature = "rdma")]
     if let Some(address) = &_config.listen_rdma {
-        return super::rdma_clients::listen(address, _config).map(Some).with_context(|| {
-            format!("cannot listen for RDMA clients on {address} (client.listen_rdma)")
-        });
+        return super::rdma_clients::listen(&address.to_string(), _config).map(Some).with_context(
+            || format!("cannot listen for RDMA clients on {address} (client.listen_rdma)"),
+        );
     }
     Ok(None)
 }
 
-fn start_replica(
-    config: &Config,
-    secret: Option<Secret>,
-    machine: KvMachine,
-    settings: &resp::Settings,
-) -> Result<Replica> {
-    let mut builder = network(config)
-        .storage_backend(config.replica.storage_backend)
-        .directory(&config.replica.directory)
-        .segment_bytes(config.unstable.segment_bytes)
-        .options(config.node_options());
+fn replica_builder(config: &Config, settings: &resp::Settings) -> Result<Builder> {
+    let mut builder = config.with_defaults().builder()?;
     if let Some(event_loop) = settings.event_loop.clone() {
         builder = builder.front_end(event_loop.front_end());
-    }
-    if let Some(address) = &config.metrics.listen {
-        builder = builder.monitoring(address);
-    }
-    if let Some(secret) = secret {
-        builder = builder.secret(secret);
-    }
-    if config.replica.trusted_network {
-        builder = builder.trusted_network();
-    }
-    if let Some(files) = replica_certificate_files(config) {
-        builder = builder.tls(files.open()?);
     }
     if let Some(tls) = &settings.tls {
         builder = builder.client_tls(tls.certificates.clone());
     }
-    Ok(builder.start(machine)?)
+    Ok(builder)
 }
 
-/// Checks the files that a configuration refers to, without starting a replica.
+/// Checks what [`serve`] or a library service would build from `config`, without starting it.
 ///
 /// # Errors
-/// If a file is unusable. The message gives the first such file and says what to do.
+/// If a file or an address is unusable. The message gives the first one and says what to do.
 pub fn check_files(config: &Config) -> Result<()> {
-    check_exposure(config)?;
-    check_credentials(config)?;
-    for files in replica_certificate_files(config).iter().chain(&client_certificate_files(config)) {
-        files.check()?;
+    if !config.is_service() {
+        check_exposure(config)?;
     }
+    users(config)?;
+    config.check_start()?;
+    client_certificate_files(config).iter().try_for_each(TlsFiles::check)?;
     permissions::warn_about_open_credentials(config);
     permissions::check_keys_are_private(config)
 }
@@ -372,7 +333,7 @@ pub fn check_files(config: &Config) -> Result<()> {
 /// Checks that the users file and the secret file load, and returns the secret.
 fn check_credentials(config: &Config) -> Result<Option<Secret>> {
     users(config)?;
-    config.replica.secret_file.as_deref().map(read_secret).transpose()
+    Ok(config.replica.secret_file.as_ref().map(read_secret).transpose()?)
 }
 
 /// Periodically checks that the users file and the secret file are still usable. Otherwise the
@@ -414,20 +375,19 @@ fn is_out_of_descriptors() -> bool {
 }
 
 /// Whether a port with this address is reachable from an untrusted network.
-fn is_exposed(config: &Config, address: &str) -> bool {
+fn is_exposed(config: &Config, address: &HostPort) -> bool {
     // An invalid address is reported elsewhere.
-    let resolved = sockets::listen_addresses(address);
+    let resolved = sockets::listen_addresses(&address.to_string());
     !config.replica.trusted_network
         && resolved.is_ok_and(|all| !all.iter().all(|it| it.ip().to_canonical().is_loopback()))
 }
 
 /// The address of a client port that is reachable from an untrusted network, if there is one.
-fn exposed_client_port(config: &Config) -> Option<&str> {
-    let own = config.member(config.replica.node).filter(|_| !config.replica.trusted_network)?;
-    let client = config.client.listen.as_ref().unwrap_or(&own.client);
+fn exposed_client_port(config: &Config) -> Option<String> {
+    let (_, client) = config.client_port().ok().filter(|_| !config.replica.trusted_network)?;
     // The RDMA connection manager treats a loopback address as all devices.
-    let over_rdma = config.client.listen_rdma.as_ref().map(|_| "this host's RDMA devices");
-    if is_exposed(config, client) { Some(client) } else { over_rdma }
+    let over_rdma = config.client.listen_rdma.as_ref().map(|_| "this host's RDMA devices".into());
+    if is_exposed(config, client) { Some(client.into()) } else { over_rdma }
 }
 
 /// Loads the client port's users. If the port is exposed to an untrusted network, no user may be
@@ -469,55 +429,11 @@ fn check_exposure(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// The files for TLS between replicas, if the configuration enables it.
-fn replica_certificate_files(config: &Config) -> Option<TlsFiles> {
-    let ReplicaConfig { tls_certificate, tls_key, tls_ca, node, .. } = config.replica.clone();
-    Some(TlsFiles::peers(tls_certificate?, tls_key?, tls_ca?).address(&config.member(node)?.peer))
-}
-
 /// The files for client TLS, if the configuration enables it.
 fn client_certificate_files(config: &Config) -> Option<TlsFiles> {
     let ClientConfig { tls_certificate, tls_key, tls_ca, .. } = config.client.clone();
-    let address = &config.member(config.replica.node)?.client;
+    let address = config.client_address(config.replica.node)?;
     Some(TlsFiles::clients(tls_certificate?, tls_key?, tls_ca).address(address))
-}
-
-/// Reads the cluster secret. Each line is a separate secret, and a peer only has to know one of
-/// them.
-fn read_secret(file: &Path) -> Result<Secret> {
-    let text = std::fs::read(file).map_err(|error| {
-        let advice = match error.kind() {
-            io::ErrorKind::NotFound => {
-                "Copy it from another replica, or for a new cluster, create it with \
-                 `openssl rand -hex 32`"
-            }
-            io::ErrorKind::PermissionDenied => {
-                "Fix the owner or mode of the file and its directory, so that the user that runs \
-                 the replica can read it"
-            }
-            _ => "Check replica.secret_file",
-        };
-        anyhow!("cannot read the cluster secret from {}: {error}. {advice}", file.display())
-    })?;
-    let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
-    let lines: Vec<&[u8]> = lines.filter(|line| !line.is_empty()).collect();
-    // A comment would be accepted as a secret, and is easy to guess.
-    if lines.len() > 2 || lines.iter().any(|line| line.starts_with(b"#")) {
-        bail!(
-            "{} is not a valid secret file: it must contain one secret, or two on separate lines, \
-             and no comments",
-            file.display()
-        );
-    }
-    let secret = lines.into_iter().map(Secret::new).reduce(Secret::or);
-    secret.filter(Secret::is_long_enough).with_context(|| {
-        format!(
-            "the secret in {} is shorter than {SECRET_BYTES_MIN} bytes (each line counts as one \
-             secret). Copy it from another replica, or for a new cluster, create it with \
-             `openssl rand -hex 32`",
-            file.display()
-        )
-    })
 }
 
 /// The configured connection limit, capped at the number of file descriptors available for clients.
@@ -614,7 +530,7 @@ mod tests {
         }
     }
 
-    fn builder() -> quorate::Builder {
+    fn builder() -> Builder {
         Replica::builder(1).member(1, "127.0.0.1:0").storage_backend(StorageBackend::Memory)
     }
 

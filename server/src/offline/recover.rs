@@ -104,8 +104,7 @@ fn recovered_from(directory: &Path) -> Option<u64> {
 /// Fails if any replica of the old cluster is still running, because it could keep serving
 /// alongside the new cluster.
 fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
-    let mut addresses: Vec<String> =
-        config.members.iter().map(|member| member.client.clone()).collect();
+    let mut addresses: Vec<String> = config.client_addresses();
     let known = plan.configuration().addresses.iter().map(|at| at.client.clone());
     addresses.extend(known.filter(|address| !address.is_empty()));
     addresses.sort();

@@ -3,7 +3,7 @@
 use crate::backup::{expiry_note, load, summarize};
 use anyhow::{Context, Result, anyhow, bail};
 use quorate::options::StorageBackend;
-use quorate::{Builder, Replica, random};
+use quorate::{Builder, random};
 use quorate_cli::arguments::RestoreArgs;
 use quorate_cli::backup::Summary;
 use quorate_cli::backup_file::Tee;
@@ -72,7 +72,7 @@ fn restore_local(args: &RestoreArgs, directory: &Path) -> Result<ExitCode> {
 fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
     let backup = &args.file;
     let started = Instant::now();
-    let members: Vec<Builder> = configs.iter().map(builder).collect();
+    let members: Vec<Builder> = configs.iter().map(Config::bare_builder).collect();
     if configs.iter().any(|config| config.replica.storage_backend == StorageBackend::Memory) {
         bail!(
             "cannot restore to a replica with storage_backend = \"memory\", because it keeps no \
@@ -279,14 +279,6 @@ fn is_geo_index(collection: &Collection) -> bool {
         score.is_some_and(|score| (1 << 44..1 << 52).contains(&score))
     };
     collection.kind() == Kind::SortedSet && collection.export().take(100).all(is_geohash)
-}
-
-/// A replica builder with just the options that affect its directory.
-fn builder(config: &Config) -> Builder {
-    Replica::builder(config.replica.node)
-        .directory(&config.replica.directory)
-        .storage_backend(config.replica.storage_backend)
-        .segment_bytes(config.unstable.segment_bytes)
 }
 
 /// Prints without failing, because the restore is complete whether or not we can print the result.

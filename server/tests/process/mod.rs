@@ -16,10 +16,7 @@ use quorate::members::Configuration;
 use quorate::status::{RoleName, Status};
 use quorate_cli::admin;
 use quorate_cli::admin::init::{self, Grace, InitReply};
-use quorate_cli::config::{
-    ClientConfig, Config, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig, TransportKind,
-    UnstableConfig,
-};
+use quorate_cli::config::{Config, MemberConfig, TransportKind};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt::Write as _;
 use std::fs;
@@ -83,6 +80,13 @@ impl Ports {
     pub fn peer(&self, node: u16) -> String {
         let host = self.network.as_ref().map_or("127.0.0.1".into(), |_| Network::host_name(node));
         format!("{host}:{}", self.base + PEERS_FROM + node)
+    }
+
+    /// The `[[member]]` table of replica `node`.
+    pub fn member(&self, node: u16) -> MemberConfig {
+        let mut member = MemberConfig::new(node, self.peer(node).parse().expect("an address"));
+        member.client = Some(self.client(node).parse().expect("an address"));
+        member
     }
 }
 
@@ -304,9 +308,7 @@ impl Cluster {
             let mut config = config(&ports, &home, node, storage_backend);
             config.replica.secret_file = Some(root.path().join(SECRET));
             config.replica.trusted_network = ports.network.is_some();
-            let member =
-                |node| MemberConfig { node, peer: ports.peer(node), client: ports.client(node) };
-            config.members = (1..=count).map(member).collect();
+            config.members = (1..=count).map(|node| ports.member(node)).collect();
             adjust(&mut config);
             Replica::new(config, &home, &ports)
         });
@@ -332,9 +334,7 @@ impl Cluster {
         let storage_backend = self.replicas[0].config.replica.storage_backend.to_string();
         let mut config = config(&self.ports, &home, node, &storage_backend);
         config.replica.secret_file = Some(self.root.path().join(SECRET));
-        let peer = self.ports.peer(node);
-        let client = self.ports.client(node);
-        config.members.push(MemberConfig { node, peer, client });
+        config.members.push(self.ports.member(node));
         adjust(&mut config);
         self.replicas.push(Replica::new(config, &home, &self.ports));
         self.restart(node);
@@ -554,38 +554,17 @@ impl Drop for Cluster {
 
 /// The configuration of replica `node`, with small log segments.
 pub fn config(ports: &Ports, home: &Path, node: u16, storage_backend: &str) -> Config {
-    let members = (1..=3).map(|node| MemberConfig {
-        node,
-        peer: ports.peer(node),
-        client: ports.client(node),
-    });
-    Config {
-        replica: ReplicaConfig {
-            node,
-            directory: home.join("log"),
-            storage_backend: storage_backend.parse().expect("a storage backend"),
-            transport: TransportKind::Tcp,
-            listen_peer: None,
-            secret_file: None,
-            trusted_network: false,
-            tls_certificate: None,
-            tls_key: None,
-            tls_ca: None,
-            dedicated_core: None,
-            readmit: Some(false),
-            priority: None,
-            protocol_max: None,
-        },
-        members: members.collect(),
-        // The defaults would depend on the machine that runs the tests.
-        client: ClientConfig { value_bytes_max: Some(8 << 20), ..Default::default() },
-        metrics: MetricsConfig { listen: None },
-        timers: Default::default(),
-        limits: LimitConfig { process_memory_bytes: Some(12 << 30), ..Default::default() },
-        rdma: Default::default(),
-        checkpoints: Default::default(),
-        unstable: UnstableConfig { segment_bytes: 16 << 20, ..Default::default() },
-    }
+    let mut config = Config::default();
+    config.replica.node = node;
+    config.replica.directory = home.join("log");
+    config.replica.storage_backend = storage_backend.parse().expect("a storage backend");
+    config.replica.readmit = Some(false);
+    config.members = (1..=3).map(|node| ports.member(node)).collect();
+    // The defaults would depend on the machine that runs the tests.
+    config.client.value_bytes_max = Some(8 << 20);
+    config.limits.process_memory_bytes = Some(12 << 30);
+    config.unstable.segment_bytes = Some(16 << 20);
+    config
 }
 
 /// The IDs of the voters, if the last change is finalized.
@@ -607,7 +586,7 @@ fn without_defaults(text: &str) -> String {
         for key in keys.as_table().into_iter().flat_map(toml::Table::keys) {
             let mut shorter = config.clone();
             shorter[section].as_table_mut().expect("a table").remove(key);
-            let parsed = toml::from_str::<Config>(&shorter.to_string());
+            let parsed = Config::parse(&shorter.to_string());
             if parsed.is_ok_and(|it| toml::to_string(&it).is_ok_and(|it| it == text)) {
                 config = shorter;
             }

@@ -67,7 +67,7 @@ impl Parts {
         mut machine: Box<dyn AnyStateMachine>,
     ) -> Result<Self, NodeError> {
         options.check_identity()?;
-        options.check()?;
+        options.check_usable()?;
         options.check_log(log.durability())?;
         if options.dedicated_core.is_some() {
             log.prefault();

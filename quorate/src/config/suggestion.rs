@@ -1,0 +1,108 @@
+//! Suggestions for a syntax error or an unknown key. Serde exposes the known keys only in its error
+//! message.
+
+use super::{Config, ConfigError};
+use serde::de::DeserializeOwned;
+use toml::de::DeTable;
+
+/// The unknown key in an error, followed by the keys that were expected in its place.
+fn keys_in(error: &toml::de::Error) -> impl Iterator<Item = &str> {
+    let keys = error.message().strip_prefix("unknown field").unwrap_or_default();
+    keys.split('`').skip(1).step_by(2)
+}
+
+/// The keys of the table that `header` opens, or the names of all tables if it is empty.
+pub(super) fn known_keys<T: DeserializeOwned>(header: &str) -> Vec<String> {
+    let error = toml::from_str::<T>(&format!("{header}\nunknown = 0")).err();
+    error.iter().flat_map(keys_in).skip(1).map(String::from).collect()
+}
+
+/// The error's message, with the key that was probably meant. `T` has the application's sections.
+pub(super) fn explain<T: DeserializeOwned>(error: &toml::de::Error) -> String {
+    let suggestion = suggest::<T>(error).unwrap_or_default();
+    let text = error.to_string().replace(error.message(), &without_rust_types(error.message()));
+    format!("{text}{suggestion}").trim_end().to_owned()
+}
+
+/// The message of a syntax error in `text`, with advice for the common mistakes.
+pub(super) fn explain_syntax(error: &toml::de::Error, text: &str) -> String {
+    let found = error.span().and_then(|span| text.get(span));
+    let advice = if error.message().starts_with("duplicate key") && found == Some("member") {
+        "start each member's table with [[member]], in double brackets"
+    } else if error.message().starts_with("key with no value") {
+        "the file must be TOML, with `key = value` lines. `quorate setup` generates a valid file"
+    } else if ["invalid boolean", "invalid float"].iter().any(|it| error.message().starts_with(it))
+    {
+        // TOML mistakes an unquoted `tcp` for a misspelled `true`, and an IP address for a number.
+        "if this value is a word or an address, put it in double quotes"
+    } else {
+        ""
+    };
+    format!("{error}{advice}").trim_end().to_owned()
+}
+
+/// Rewords a Serde message in TOML's terms.
+pub(super) fn without_rust_types(message: &str) -> String {
+    let message = message.replace("unknown variant", "unknown value");
+    let Some((found, expected)) = message.rsplit_once(", expected ") else { return message };
+    let expected = match expected {
+        "u8" => "an integer from 0 to 255",
+        "u16" => "an integer from 0 to 65535",
+        "u32" => "an integer from 0 to 4294967295",
+        "u64" | "usize" => "a non-negative integer",
+        "i32" | "i64" | "isize" => "an integer",
+        "a sequence" => "an array, such as [[member]] tables",
+        _ if expected.starts_with("struct ") => "a table",
+        _ => expected,
+    };
+    format!("{found}, expected {expected}")
+}
+
+fn suggest<T: DeserializeOwned>(error: &toml::de::Error) -> Option<String> {
+    let mut keys = keys_in(error);
+    let unknown = keys.next()?;
+
+    let sections = [sections_with::<Config>(unknown), sections_with::<T>(unknown)].concat();
+    if !sections.is_empty() {
+        return Some(format!("`{unknown}` belongs under [{}]", sections.join("] or [")));
+    }
+
+    let distance = |key: &&str| strsim::damerau_levenshtein(unknown, key);
+    let is_similar =
+        |key: &&str| distance(key) <= 2 || key.contains(unknown) || unknown.contains(key);
+    Some(format!("did you mean `{}`?", keys.filter(is_similar).min_by_key(distance)?))
+}
+
+/// The sections of `T` that have this key.
+fn sections_with<T: DeserializeOwned>(key: &str) -> Vec<String> {
+    let mut sections = known_keys::<T>("");
+    sections.retain(|section| known_keys::<T>(&format!("[{section}]")).iter().any(|it| it == key));
+    sections
+}
+
+/// Refuses a section of the application if it looks like a misspelling of one of ours, which would
+/// otherwise be ignored.
+pub(super) fn check_section_names(sections: &DeTable<'_>, text: &str) -> Result<(), ConfigError> {
+    for (name, section) in sections {
+        let lower = name.get_ref().to_lowercase();
+        let keys = || section.get_ref().as_table().into_iter().flat_map(DeTable::keys);
+        let is_meant = |known: &String| {
+            let distance = strsim::damerau_levenshtein(&lower, known);
+            // This matches `timeouts` to `timers`, but not `admin_page` to `admin`.
+            let has_same_stem = lower.starts_with(&known[..4]) && !lower.starts_with(known);
+            let has_its_keys = || {
+                let its_keys = known_keys::<Config>(&format!("[{known}]"));
+                keys().next().is_some() && keys().all(|key| its_keys.contains(&key.to_string()))
+            };
+            distance <= 1 || (distance == 2 || has_same_stem) && has_its_keys()
+        };
+        if let Some(known) = known_keys::<Config>("").into_iter().find(is_meant) {
+            let line = 1 + text[..name.span().start].matches('\n').count();
+            bail!(
+                "line {line}: unknown section `{name}`: did you mean `{known}`? If the section is \
+                 your application's own, give it a less similar name"
+            );
+        }
+    }
+    Ok(())
+}
