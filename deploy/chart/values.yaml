@@ -10,6 +10,25 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
+# Run your own service instead of the Redis server. `image` above then only provides the `quorate`
+# command, and `users` has no effect. Decide on this when you first install the chart.
+service:
+  name: ""
+  # The image with your program, including its tag.
+  image: ""
+  # By default, the image's entry point gets the path of the configuration file as its argument.
+  command: []
+  args: ["$(QUORATE_CONFIG)"]
+  env: []
+  # The port for your clients. With `remoteClients`, Quorate serves `quorate::Client` there.
+  # Otherwise your program may listen on it.
+  port: 7001
+  remoteClients: false
+  # Set these together with `secret`, or put the keys `admin.secret` and `client.secret` into your
+  # own Secret. During a rotation, write the old and the new one on separate lines.
+  adminSecret: ""
+  clientSecret: ""
+
 # On install, run a job that creates the cluster if every replica's volume is empty. Upgrades never
 # run it. Tools that render every change as an install, such as Argo CD, must turn this off later.
 init: true

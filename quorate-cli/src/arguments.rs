@@ -3,7 +3,7 @@
 use crate::config::location::CONFIG_VARIABLE;
 use crate::config::{Followers, TimerConfig, TransportKind, choices};
 use crate::point_in_time;
-use crate::setup::{CA_DAYS, Host, Name};
+use crate::setup::{CA_DAYS, Host, Name, Service};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use quorate::replay::Target;
@@ -223,6 +223,10 @@ pub struct SetupArgs {
     /// clients, PORT + 100 for peers and PORT + 200 for metrics.
     #[arg(value_name = "HOST[:PORT]", value_delimiter = ',')]
     pub hosts: Vec<Host>,
+    /// Set up your own program, which embeds the library, instead of the Redis server. Its client
+    /// port defaults to 7001, and its admin port is 7301, or PORT + 300. Later runs remember this.
+    #[arg(long, value_name = "NAME")]
+    pub service: Option<Service>,
     /// Output directory. Keep it safe, because it contains the CA's private key.
     #[arg(long, value_name = "DIR", default_value = "cluster")]
     pub dir: PathBuf,

@@ -38,6 +38,8 @@ const MISSING: [&str; 11] = [
 const DEPLOY: &str = "docs/operating/deploy.md";
 /// The page with the configuration of a cluster without TLS and users.
 const TUTORIAL: &str = "docs/start/server.md";
+/// The page that deploys `examples/counter/service.rs`.
+const SERVICE: &str = "docs/operating/service.md";
 /// The pages whose clients need that cluster.
 const PLAINTEXT: [&str; 1] = ["docs/server/locks.md"];
 
@@ -135,6 +137,12 @@ fn steps(blocks: &[Block]) -> String {
             // `process_clients.rs` runs the scripts.
             "lua" => {}
             "rust,no_run" | "cpp" if place.starts_with("README.md") => {}
+            "rust,no_run" if place.starts_with(SERVICE) => assert!(
+                include_str!("../../examples/counter/service.rs").contains(text),
+                "{place}: the example has changed"
+            ),
+            // `.ci/c-api` compiles it.
+            "cpp" if place.starts_with(SERVICE) => {}
             // An excerpt from the RocksDB example.
             "cpp" if place.starts_with("docs/operating/upgrade.md") => {}
             "rust" | "rust,no_run" => assert!(
@@ -190,8 +198,8 @@ fn read_product_code(path: &Path, code: &mut String) {
 #[test]
 fn the_troubleshooting_page_quotes_real_messages() {
     let mut code = String::new();
-    let crates =
-        "consensus ffi pmem-log quorate quorate-cli replica server transport-rdma transport-tcp";
+    let crates = "consensus ffi pmem-log quorate quorate-cli replica server transport \
+                  transport-rdma transport-tcp";
     for name in crates.split(' ') {
         read_product_code(&Path::new(ROOT).join(name), &mut code);
     }
@@ -236,7 +244,7 @@ fn long_commands_on_the_pages_work() {
             }
             let uses_cluster = steps.contains("10.0.0.") || steps.contains("/quorate/");
             let cluster = match &*name {
-                DEPLOY | TUTORIAL => "",
+                DEPLOY | SERVICE | TUTORIAL => "",
                 _ if !uses_cluster => "",
                 name if PLAINTEXT.contains(&name) => &plaintext,
                 _ => &secured,

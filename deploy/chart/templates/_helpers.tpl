@@ -24,6 +24,32 @@
 {{- end -}}
 {{- end }}
 
+{{/* The name of the user's service, or nothing for the Redis server. `--reuse-values` may omit it. */}}
+{{- define "quorate.service" -}}
+{{- $service := .Values.service | default dict -}}
+{{- if ne (empty $service.name) (empty $service.image) -}}
+  {{- fail "set both `service.name` and `service.image`, or neither" -}}
+{{- end -}}
+{{- $service.name | default "" -}}
+{{- end }}
+
+{{- define "quorate.clientPort" -}}
+{{ if include "quorate.service" . }}{{ int .Values.service.port }}{{ else }}6379{{ end }}
+{{- end }}
+
+{{- define "quorate.clientPortName" -}}
+{{ if include "quorate.service" . }}client{{ else }}redis{{ end }}
+{{- end }}
+
+{{/* The keys of the Secret that replicas read as files, separated by spaces. */}}
+{{- define "quorate.secretFiles" -}}
+{{- if include "quorate.service" . -}}
+secret admin.secret{{ if .Values.service.remoteClients }} client.secret{{ end }}
+{{- else -}}
+secret users
+{{- end -}}
+{{- end }}
+
 {{- define "quorate.labels" -}}
 app.kubernetes.io/name: quorate
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -67,7 +93,10 @@ volumes:
         - configMap: {name: {{ include "quorate.name" . }}}
         - secret:
             name: {{ include "quorate.secretName" . }}
-            items: [{key: secret, path: secret}, {key: users, path: users}]
+            items:
+              {{- range splitList " " (include "quorate.secretFiles" .) }}
+              - {key: {{ . }}, path: {{ . }}}
+              {{- end }}
         {{- with include "quorate.tlsSecretName" . }}
         - secret: {name: {{ . }}}
         {{- end }}
@@ -88,9 +117,10 @@ volumeMounts:
   - {name: files, mountPath: /etc/quorate}
 {{- end }}
 
-{{/* The login for `quorate status` and the other admin commands. The caller may add variables. */}}
+{{/* The server's login for `quorate status` and the other admin commands. The caller may add variables. */}}
 {{- define "quorate.env" -}}
 env:
+  {{- if not (include "quorate.service" .) }}
   - name: PASSWORD
     valueFrom:
       secretKeyRef:
@@ -99,5 +129,6 @@ env:
   - {name: QUORATE_AUTH, value: "ops:$(PASSWORD)"}
   {{- if include "quorate.tlsSecretName" . }}
   - {name: QUORATE_TLS_CA, value: /etc/quorate/ca.crt}
+  {{- end }}
   {{- end }}
 {{- end }}

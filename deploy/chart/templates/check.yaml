@@ -14,7 +14,11 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 data:
   replica.toml: {{ get $files (printf "%s-%d.toml" $name (sub .Values.replicas 1)) | quote }}
-  {{- if .Values.secret }}
+  {{- if and .Values.secret (include "quorate.service" .) }}
+  {{- range splitList " " (include "quorate.secretFiles" .) }}
+  {{ . }}: a-placeholder-for-the-{{ . }}
+  {{- end }}
+  {{- else if .Values.secret }}
   secret: a-placeholder-for-the-check
   users: |
     {{- range $user, $it := .Values.users }}{{ if $it }}

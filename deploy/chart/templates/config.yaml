@@ -1,6 +1,12 @@
 {{- $name := include "quorate.name" . }}
 {{- $replica := dict "directory" "/data/log" "secret_file" "/etc/quorate/secret" "readmit" true "listen_peer" "[::]:7101" }}
 {{- $client := dict "listen" "[::]:6379" "users" "/etc/quorate/users" }}
+{{- $service := include "quorate.service" . }}
+{{- $port := include "quorate.clientPort" . }}
+{{- if $service }}
+  {{- $_ := set $replica "service" $service }}
+  {{- $client = dict "listen" (print "[::]:" $port) "secret_file" "/etc/quorate/client.secret" }}
+{{- end }}
 {{- if include "quorate.tlsSecretName" . }}
   {{- $files := dict "tls_certificate" "/etc/quorate/tls.crt" "tls_key" "/etc/quorate/tls.key" }}
   {{- $_ := merge $client $files }}
@@ -12,7 +18,13 @@
     {{- fail "RDMA carries the log in clear text, even with TLS: set `rdma.trustedFabric: true` if nobody else can read or write on the fabric" }}
   {{- end }}
 {{- end }}
-{{- $defaults := dict "replica" $replica "client" $client "metrics" (dict "listen" "[::]:9101") }}
+{{- $defaults := dict "replica" $replica "metrics" (dict "listen" "[::]:9101") }}
+{{- if $service }}
+  {{- $_ := set $defaults "admin" (dict "listen" "[::]:7301" "secret_file" "/etc/quorate/admin.secret") }}
+  {{- if .Values.service.remoteClients }}{{ $_ := set $defaults "remote" $client }}{{ end }}
+{{- else }}
+  {{- $_ := set $defaults "client" $client }}
+{{- end }}
 {{- if and .Values.rdma.enabled .Values.rdma.trustedFabric }}
   {{- $_ := set $defaults "rdma" (dict "trusted_fabric" true) }}
 {{- end }}
@@ -43,6 +55,9 @@ data:
     [[member]]
     node = {{ add1 . }}
     peer = "{{ $host }}:7101"
-    client = "{{ $host }}:6379"
+    client = "{{ $host }}:{{ $port }}"
+    {{- if $service }}
+    admin = "{{ $host }}:7301"
+    {{- end }}
     {{- end }}
   {{- end }}

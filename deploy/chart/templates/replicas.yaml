@@ -1,5 +1,6 @@
 {{- $name := include "quorate.name" . }}
 {{- $rdma := .Values.rdma }}
+{{- $runsService := and (include "quorate.service" .) (not .Values.maintenance) }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -40,6 +41,10 @@ spec:
       {{- include "quorate.volumes" . | nindent 6 }}
       {{- $selector := dict "matchLabels" (include "quorate.selector" . | fromYaml) }}
       {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector | toJson }}
+      {{- if $runsService }}
+      # As PID 1, a program without a signal handler would ignore SIGTERM.
+      shareProcessNamespace: true
+      {{- end }}
       terminationGracePeriodSeconds: {{ add .Values.preStopSeconds 20 }}
       topologySpreadConstraints:
         {{- range .Values.topologySpreadConstraints }}
@@ -57,27 +62,60 @@ spec:
             - {weight: 100, podAffinityTerm: {{ $apart }}}
         {{- end }}
       containers:
+        {{- if $runsService }}
+        # The service's image has no `quorate` command. `kubectl exec` picks the first container.
         - name: quorate
+          command: [sleep, infinity]
+          {{- include "quorate.container" . | nindent 10 }}
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: QUORATE_CONFIG, value: "/etc/quorate/$(POD).toml"}
+          {{- /* Dedicated cores need equal requests and limits in every container. */}}
+          resources: {{ ternary (pick .Values.jobs.resources "limits") .Values.jobs.resources $rdma.enabled | toJson }}
+          securityContext: {{ toJson .Values.securityContext }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: files, mountPath: /etc/quorate}
+        {{- end }}
+        - name: {{ if $runsService }}service{{ else }}quorate{{ end }}
           {{- if .Values.maintenance }}
           # This pod never becomes ready, so enabling maintenance by mistake only stops one replica.
           command: [sleep, infinity]
           {{- else }}
+          {{- if $runsService }}
+          command: {{ toJson .Values.service.command }}
+          args: {{ toJson .Values.service.args }}
+          {{- else }}
           args: [serve]
+          {{- end }}
           livenessProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           {{- end }}
+          {{- if $runsService }}
+          image: {{ quote .Values.service.image }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          {{- else }}
           {{- include "quorate.container" . | nindent 10 }}
+          {{- end }}
           {{- include "quorate.env" . | nindent 10 }}
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: QUORATE_CONFIG, value: "/etc/quorate/$(POD).toml"}
+            {{- if $runsService }}{{ range .Values.service.env }}
+            - {{ toJson . }}
+            {{- end }}{{ end }}
           ports:
             - {name: peer, containerPort: 7101}
-            - {name: redis, containerPort: 6379}
+            - {name: {{ include "quorate.clientPortName" . }}, containerPort: {{ include "quorate.clientPort" . }}}
             - {name: metrics, containerPort: 9101}
+            {{- if $runsService }}
+            - {name: admin, containerPort: 7301}
+            {{- end }}
           readinessProbe:
             httpGet: {path: /ready, port: metrics}
             periodSeconds: 2

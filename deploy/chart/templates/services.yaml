@@ -9,7 +9,7 @@ spec:
   ipFamilyPolicy: PreferDualStack
   selector: {{- include "quorate.selector" . | nindent 4 }}
   ports:
-    - {name: redis, port: 6379}
+    - {name: {{ include "quorate.clientPortName" . }}, port: {{ include "quorate.clientPort" . }}}
 ---
 # The addresses for replicas, which have to find each other before they can become ready.
 apiVersion: v1
@@ -24,5 +24,5 @@ spec:
   selector: {{- include "quorate.selector" . | nindent 4 }}
   ports:
     - {name: peer, port: 7101}
-    - {name: redis, port: 6379}
+    - {name: {{ include "quorate.clientPortName" . }}, port: {{ include "quorate.clientPort" . }}}
     - {name: metrics, port: 9101}

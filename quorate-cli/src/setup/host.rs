@@ -1,17 +1,21 @@
 //! Parses the hosts given to `quorate setup`, and assigns their ports.
 
 use crate::config::MemberConfig;
-use anyhow::{Context, Error, Result, ensure};
+use anyhow::{Error, Result, ensure};
 use quorate::HostPort;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
-/// The client, peer and metrics ports of a host that is given without a port.
-const DEFAULT_PORTS: [u16; 3] = [6379, 7101, 9101];
-/// Their offsets from an explicit client port, as in `quorate cluster`.
-const PORT_OFFSETS: [u16; 3] = [0, 100, 200];
+/// The client port of the server on a host that is given without a port.
+const SERVER_PORT: u16 = 6379;
+/// The same for a library service.
+const SERVICE_PORT: u16 = 7001;
+/// The peer, metrics and admin ports that go with these.
+const DEFAULT_PORTS: [u16; 3] = [7101, 9101, 7301];
+/// Their offsets from any other client port, as in `quorate cluster`.
+const PORT_OFFSETS: [u16; 3] = [100, 200, 300];
 
 /// Where one replica runs: `HOST` or `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,26 +23,39 @@ const PORT_OFFSETS: [u16; 3] = [0, 100, 200];
 pub struct Host {
     /// A DNS name in lower case, or an IP address in its canonical form.
     pub(super) name: String,
-    client_port: u16,
+    client_port: Option<u16>,
 }
 
 impl Host {
-    /// The client, peer and metrics ports.
-    pub(super) fn ports(&self) -> [u16; 3] {
-        if self.client_port == DEFAULT_PORTS[0] {
-            return DEFAULT_PORTS;
-        }
-        PORT_OFFSETS.map(|offset| self.client_port + offset)
+    /// The same host as the server's roster lists it, which is always with a port.
+    pub(super) fn for_server(&self) -> Self {
+        Self { client_port: self.client_port.or(Some(SERVER_PORT)), ..self.clone() }
+    }
+
+    fn other_port(&self) -> Option<u16> {
+        self.client_port.filter(|port| *port != SERVER_PORT)
+    }
+
+    /// The client, peer, metrics and admin ports. Only a library service uses the last one.
+    pub(super) fn ports(&self) -> [u16; 4] {
+        let [peer, metrics, admin] =
+            self.other_port().map_or(DEFAULT_PORTS, |port| PORT_OFFSETS.map(|it| port + it));
+        [self.client_port.unwrap_or(SERVICE_PORT), peer, metrics, admin]
     }
 
     fn address(&self, port: u16) -> HostPort {
         HostPort::parse_with_default_port(&self.name, port).expect("the name has been checked")
     }
 
-    pub(super) fn member(&self, node: u16) -> MemberConfig {
-        let [client, peer, _] = self.ports().map(|port| self.address(port));
+    pub(super) fn peer_address(&self) -> HostPort {
+        self.address(self.ports()[1])
+    }
+
+    pub(super) fn member(&self, node: u16, has_admin_port: bool) -> MemberConfig {
+        let [client, peer, _, admin] = self.ports().map(|port| self.address(port));
         let mut member = MemberConfig::new(node, peer);
         member.client = Some(client);
+        member.admin = has_admin_port.then_some(admin);
         member
     }
 
@@ -49,10 +66,7 @@ impl Host {
     /// The name of the host's directory. Without a port this is just the host name, which is
     /// convenient in shell loops.
     pub(super) fn directory_name(&self) -> String {
-        if self.client_port == DEFAULT_PORTS[0] {
-            return self.name.clone();
-        }
-        format!("{}_{}", self.name, self.client_port)
+        self.other_port().map_or_else(|| self.name.clone(), |port| format!("{}_{port}", self.name))
     }
 
     /// Whether both would listen on the same IP address, as far as their names show.
@@ -68,14 +82,15 @@ impl FromStr for Host {
 
     fn from_str(text: &str) -> Result<Self> {
         let has_port = text.parse::<Ipv6Addr>().is_err() && !text.ends_with(']');
-        let (name, port) = match text.rsplit_once(':').filter(|_| has_port) {
-            Some((name, port)) => (name, port.parse().ok()),
-            None => (text, Some(DEFAULT_PORTS[0])),
-        };
         let port_max = u16::MAX - PORT_OFFSETS[2];
-        let client_port = port
-            .filter(|port| (1..=port_max).contains(port))
-            .with_context(|| format!("the port must be a number from 1 to {port_max}"))?;
+        let (name, client_port) = match text.rsplit_once(':').filter(|_| has_port) {
+            Some((name, port)) => {
+                let port = port.parse().ok().filter(|port| (1..=port_max).contains(port));
+                ensure!(port.is_some(), "the port must be a number from 1 to {port_max}");
+                (name, port)
+            }
+            None => (text, None),
+        };
 
         let bracketed = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
         if let Ok(ip) = bracketed.unwrap_or(name).parse::<IpAddr>() {
@@ -106,7 +121,10 @@ pub(super) fn is_dns_name(name: &str) -> bool {
 
 impl fmt::Display for Host {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.address(self.client_port).fmt(formatter)
+        match self.client_port {
+            Some(port) => self.address(port).fmt(formatter),
+            None => formatter.write_str(&self.name),
+        }
     }
 }
 
@@ -140,7 +158,7 @@ mod tests {
         ] {
             let host: Host = text.parse().unwrap();
             assert_eq!(
-                (&*host.directory_name(), &*host.member(1).peer.to_string()),
+                (&*host.directory_name(), &*host.peer_address().to_string()),
                 (directory, peer)
             );
             assert_eq!(host.to_string().parse::<Host>().unwrap(), host);

@@ -16,7 +16,7 @@ for machine in 1 2 3 4; do
     ip -n "$machine" address add "10.0.0.$machine/24" dev eth0
     ip -n "$machine" link set eth0 up
     ip -n "$machine" link set lo up
-    mkdir -p "$machines/$machine"/{etc/quorate,lib/quorate,home}
+    mkdir -p "$machines/$machine"/{etc/quorate,etc/systemd,lib/quorate,home}
     ln -s "$machines"/etc/* "$machines/$machine/etc" 2>/dev/null || true
 done
 
@@ -72,15 +72,21 @@ END
 define redis-cli <<END
 exec $redis_cli --no-raw "\$@"
 END
+# $COUNTER may name another build of the counter, such as the one in C++.
+define counter <<'END'
+exec "${COUNTER:-${program%/*}/examples/service}" "$@"
+END
 define systemctl <<'END'
 process=/var/lib/quorate.pid
+[ "$1" != daemon-reload ] || exit 0
 [ "$1" != disable ] || set -- stop
 if [ "$1" = stop ] || [ "$1" = restart ]; then
     kill "$(cat $process)" 2>/dev/null
     while kill -0 "$(cat $process)" 2>/dev/null; do sleep 0.02; done
 fi
 if [ "$1" != stop ]; then
-    start=$(sed -n 's|^ExecStart=/usr/bin/||p' "$unit")
+    start=$(sed -n 's|^ExecStart=/usr/.*bin/||p' "$unit" /etc/systemd/system/*/*.conf 2>/dev/null |
+        tail -n 1)
     setsid $start >>/var/lib/quorate.log 2>&1 </dev/null &
     echo $! >$process
 fi
