@@ -100,6 +100,26 @@ static void await_status(Node *node, const char *expected) {
     }
 }
 
+static void a_replica_starts_from_a_file(void) {
+    FILE *file = fopen("replica.toml", "w");
+    REQUIRE(file != NULL);
+    fputs("[replica]\nnode = 7\nstorage_backend = 'memory'\ncommand_bytes_max = '1mb'\n"
+          "[[member]]\nnode = 7\npeer = '127.0.0.1:0'\n"
+          "[application]\nkey = 1\n", file);
+    REQUIRE(fclose(file) == 0);
+
+    quorate_options *options;
+    Node node;
+    OK(quorate_options_read("replica.toml", &options));
+    start(&node, options);
+    REQUIRE(AWAIT(node, quorate_init, 0).value == 1);
+    // As in the server's file, `mb` is 2^20.
+    static char command[(1 << 20) + 1];
+    REQUIRE(AWAIT(node, quorate_propose, command, 1040000, 0).code == QUORATE_OK);
+    REQUIRE(AWAIT(node, quorate_propose, command, sizeof command, 0).code != QUORATE_OK);
+    stop(&node);
+}
+
 static void bad_arguments_are_errors(void) {
     quorate_options *options = local_options(1, 1, PORT);
     quorate_replica *replica;
@@ -273,6 +293,7 @@ int main(void) {
     static int lines;
     bad_arguments_are_errors();
     OK(quorate_set_logger(QUORATE_LOG_INFO, count_line, &lines));
+    a_replica_starts_from_a_file();
     Node node;
     start(&node, shm_options(1));
     REQUIRE(AWAIT(node, quorate_init, 0).value == 1);
