@@ -195,11 +195,14 @@ fn administrative_commands_use_tls() {
         &["member", "list", "--addr", &addresses],
         &["checkpoint", &address],
         &["backup", &address, backup.to_str().unwrap()],
-        &["status", "--config", config],
     ] {
         let output = certificates.quorate(arguments);
         assert!(output.status.success(), "{arguments:?}: {}", text(&output));
     }
+    // On a slow machine, the connections that failed above look like a lockout for a while.
+    wait("a healthy cluster", PATIENCE, || {
+        certificates.quorate(&["status", "--config", config]).status.success().then_some(())
+    });
 
     for arguments in [
         &["transfer", "--addr", &addresses][..],

@@ -82,8 +82,8 @@ pub enum TlsError {
 fn read_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::InvalidData => {
-            "It must be a PEM file. Convert DER with `openssl x509 -inform der` or `openssl pkey \
-             -inform der`, and PKCS #12 with `openssl pkcs12 -nodes`"
+            "It must be a PEM file, so save it as UTF-8. Convert DER with `openssl x509 -inform \
+             der` or `openssl pkey -inform der`, and PKCS #12 with `openssl pkcs12 -nodes`"
         }
         _ => "Check the path and its permissions",
     }

@@ -11,8 +11,6 @@ use std::path::{Path, PathBuf};
 const CERTIFICATE: &str = "CERTIFICATE";
 const DAMAGED: &str = "its contents are damaged or incomplete. Copy it again";
 const UNFINISHED: &str = "it has no matching END line, so it was probably cut off. Copy it again";
-const STRAY: &str = "its BEGIN line is missing or damaged. That line must look like `-----BEGIN \
-                     CERTIFICATE-----`, with nothing else on it";
 
 /// Returns the certificates in a PEM file. There is at least one.
 ///
@@ -132,7 +130,9 @@ impl Pem {
                     (None, Some(label), _) => {
                         open = Some(Block { label: label.into(), line: number, body: "".into() });
                     }
-                    (None, ..) if is_part_of_block(line) => return Err(self.error(number, STRAY)),
+                    (None, ..) if let Some(reason) = hidden_block(line) => {
+                        return Err(self.error(number, reason));
+                    }
                     (None, ..) => {}
                     (Some(block), _, Some(label)) if label == block.label => {
                         blocks.extend(open.take());
@@ -157,11 +157,24 @@ fn label<'a>(line: &'a str, start: &str) -> Option<&'a str> {
     line.strip_prefix(start)?.strip_suffix("-----").filter(|label| !label.contains("-----"))
 }
 
-fn is_part_of_block(line: &str) -> bool {
+/// If `line` is outside of all blocks but looks like part of one, says why that is unreadable.
+fn hidden_block(line: &str) -> Option<&'static str> {
     let markers = ["--BEG", "--END", "BEGIN CERTIFICATE", "END CERTIFICATE"];
     // Every certificate of 256 bytes or more starts like this in base64.
-    markers.iter().any(|marker| line.contains(marker))
-        || line.starts_with("MII") && line.len() >= 64
+    let is_body = line.starts_with("MII") && line.len() >= 64;
+    if is_body || markers.iter().any(|marker| line.contains(marker)) {
+        return Some(
+            "its BEGIN line is missing or damaged. That line must look like `-----BEGIN \
+             CERTIFICATE-----`, with nothing else on it",
+        );
+    }
+    // This is `----` in UTF-8, when it is read as UTF-16.
+    if line.contains("\u{2d2d}\u{2d2d}") {
+        return Some("it is in UTF-8, but the file starts in UTF-16. Save all parts as UTF-8");
+    }
+    // This is `-----BEGIN` in base64, as in a Kubernetes Secret.
+    line.starts_with("LS0tLS1CRUdJT")
+        .then_some("the whole block is encoded in base64. Decode it with `base64 -d`")
 }
 
 fn is_x509(certificate: &CertificateDer<'_>) -> bool {

@@ -73,6 +73,7 @@ fn unreadable_block_is_never_skipped() {
         (text.replace("-----", "——-"), "BEGIN line is missing"),
         (text.replace('\n', " ") + "\n", "with nothing else on it"),
         (text.replace('\n', "\\n") + "\n", "with nothing else on it"),
+        ("LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCk1JSUI=\n".into(), "base64 -d"),
         (text.replace("CERTIFICATE", "TRUSTED CERTIFICATE"), "openssl x509"),
         (text.replace("CERTIFICATE", "PKCS7"), "openssl pkcs7"),
         (text.replace("CERTIFICATE", "X509 CRL"), "revocation list"),
@@ -85,6 +86,18 @@ fn unreadable_block_is_never_skipped() {
     }
     for der in [other.der().to_vec(), [good.as_bytes(), other.der()].concat()] {
         assert!(read(der).unwrap_err().contains("Convert DER"));
+    }
+}
+
+/// PowerShell's `>` writes UTF-16, and appending UTF-8 to that often gives valid UTF-16.
+#[test]
+fn mixed_encodings_are_refused() {
+    let first = format!("\u{feff}{}", authority("east").pem());
+    for padding in ["", "\n"] {
+        let mut bundle = Vec::from_iter(first.encode_utf16().flat_map(u16::to_le_bytes));
+        bundle.extend(padding.bytes().chain(authority("west").pem().bytes()));
+        bundle.resize(bundle.len().next_multiple_of(2), b'\n');
+        assert!(read(bundle).unwrap_err().contains("the file starts in UTF-16"));
     }
 }
 
