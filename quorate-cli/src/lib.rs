@@ -7,7 +7,7 @@
 //! | [`local`] | `quorate cluster`: runs a cluster of processes on this host |
 //! | [`setup`] | `quorate setup`: generates configuration files and credentials |
 //! | [`admin`], [`backup`] | commands that administer a running cluster |
-//! | [`offline`] | commands that work on a data directory |
+//! | [`offline`] | commands that work on a data directory, or restore one |
 //! | [`hint`] | hints on how to fix errors |
 //! | [`doctor`] | `quorate doctor`: checks what this host supports |
 //! | [`mod@bench`] | `quorate bench`: checks and measures hosts |

@@ -5,7 +5,7 @@
 //! | [`node`] | `quorate serve`: runs one replica with its Redis front end and metrics |
 //! | [`backup`] | key counts and RDB files for `quorate backup` |
 //! | [`mod@bench`] | the process that `quorate bench` runs on each host |
-//! | [`offline`] | commands that work directly on a replica's data directory |
+//! | [`offline`] | replays and imports the data set, and describes its commands |
 //!
 //! Argument parsing, configuration and the remaining commands are in [`quorate_cli`].
 //!

@@ -8,12 +8,12 @@ use quorate_cli::admin::{
 use quorate_cli::arguments::{Cli, Command, ConfigCommand};
 use quorate_cli::config::{Config, location, permissions};
 use quorate_cli::local::cluster;
-use quorate_cli::offline::log_command;
+use quorate_cli::offline::{log_command, recover};
 use quorate_cli::{command_docs, doctor, hint, logging, setup};
 use quorate_ffi::allocator::avoid_stalls;
 use quorate_server::backup;
 use quorate_server::node::serve;
-use quorate_server::offline::{RedisCommands, recover, replay, restore};
+use quorate_server::offline::{RedisCommands, replay, restore};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;

@@ -1,10 +1,14 @@
 //! Tests the offline commands on the directories of services that embed the library.
 
-use crate::process::{Directory, quorate};
+use crate::process::{Directory, PATIENCE, Ports, quorate, wait};
 use quorate::replay::{PointInTime, ReplayError, Target};
 use quorate::typed::{Typed, TypedContext, TypedStateMachine};
-use quorate::{AnyStateMachine, BytesMut, CheckpointView, Context, Replica, Slot, StateMachine};
+use quorate::{
+    AnyStateMachine, Builder, Bytes, BytesMut, CheckpointView, Consistency, Context, Replica, Slot,
+    StateMachine,
+};
 use serde::{Deserialize, Serialize};
+use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
 
@@ -116,7 +120,7 @@ fn mistake_is_undone() {
     PointInTime::new(directory.path(), before).export(Counter::default, &backup).unwrap();
 
     let mut loaded = Counter::default();
-    quorate::backup::load(std::fs::File::open(&backup).unwrap(), &mut loaded).unwrap();
+    quorate::backup::load(fs::File::open(&backup).unwrap(), &mut loaded).unwrap();
     assert_eq!(loaded.0, 2);
     let newest = PointInTime::new(directory.path(), Target::End).replay(Counter::default);
     assert_eq!(newest.unwrap().machine().0, 3);
@@ -150,4 +154,113 @@ fn export_refuses_to_lose_writes() {
     assert!(matches!(refused, Err(ReplayError::MayLose { .. })), "{refused:?}");
     assert!(!backup.exists());
     assert_eq!(newest.accept_loss().export(Counter::default, &backup).unwrap().machine().0, 1);
+}
+
+/// The configuration files of a counter's replicas.
+struct Service {
+    home: Directory,
+    _ports: Ports,
+}
+
+impl Service {
+    fn new(replicas: u16, has_admin_port: bool) -> Self {
+        let (home, ports) = (Directory::new("offline-service"), Ports::reserve());
+        let mut shared = String::from("[counter]\nunit = \"visits\"\n");
+        if has_admin_port {
+            fs::write(home.path().join("admin.secret"), "the secret of the administrator").unwrap();
+            shared += "[admin]\nsecret_file = \"admin.secret\"\n";
+        }
+        for node in 1..=replicas {
+            shared += &format!("[[member]]\nnode = {node}\npeer = \"{}\"\n", ports.peer(node));
+            if has_admin_port {
+                shared += &format!("admin = \"{}\"\n", ports.client(node));
+            }
+        }
+        let service = Self { home, _ports: ports };
+        for node in 1..=replicas {
+            let own = format!("[replica]\nnode = {node}\ndirectory = \"{node}\"\n");
+            fs::write(service.file(node), own + &shared).unwrap();
+        }
+        service
+    }
+
+    fn path(&self, name: &str) -> String {
+        text(&self.home.path().join(name)).to_owned()
+    }
+
+    fn file(&self, node: u16) -> String {
+        self.path(&format!("{node}.toml"))
+    }
+
+    fn start(&self, node: u16) -> Replica {
+        Builder::from_file(self.file(node)).unwrap().start(Counter::default()).unwrap()
+    }
+}
+
+/// Creates the cluster, and counts to two.
+fn count_to_two(replica: &Replica) {
+    quorate_rig::init(&replica.handle());
+    for _ in 0..2 {
+        replica.handle().propose(b"add").wait().unwrap();
+    }
+}
+
+fn count(replica: &Replica) -> Bytes {
+    let query = || replica.handle().query(b"", Consistency::Linearizable).wait().ok();
+    wait("a reply", PATIENCE, query)
+}
+
+#[test]
+fn backup_from_the_admin_port_is_restored() {
+    let service = Service::new(1, true);
+    let (config, backup) = (service.file(1), service.path("counter.backup"));
+    let replica = service.start(1);
+    count_to_two(&replica);
+    run(0, &["backup", &backup, "--config", &config]);
+    replica.stop();
+    fs::remove_dir_all(service.path("1")).unwrap();
+
+    let (whole, cut) = (fs::read(&backup).unwrap(), service.path("cut.backup"));
+    fs::write(&cut, &whole[..whole.len() - 1]).unwrap();
+    assert!(run(2, &["restore", &cut, "--config", &config]).contains("was not restored"));
+    let printed = run(0, &["restore", &backup, "--config", &config]);
+    assert!(printed.starts_with("restored the state as of"), "{printed}");
+
+    let replica = service.start(1);
+    run(0, &["init", "--config", &config]);
+    assert_eq!(count(&replica), "2");
+}
+
+#[test]
+fn server_refuses_the_backup_of_a_service() {
+    let directory = record(Counter::default(), &["add"]);
+    let home = Directory::new("offline-server");
+    let (backup, file) = (home.path().join("counter.backup"), home.path().join("replica.toml"));
+    PointInTime::new(directory.path(), Target::End).export(Counter::default, &backup).unwrap();
+    let server = "[replica]\nnode = 1\ndirectory = \"log\"\n[[member]]\nnode = 1\n\
+                  peer = \"127.0.0.1:7101\"\nclient = \"127.0.0.1:7001\"\n";
+    fs::write(&file, server).unwrap();
+
+    let printed = run(2, &["restore", text(&backup), "--config", text(&file)]);
+    assert!(printed.contains("configures the Redis server"), "{printed}");
+    assert!(!home.path().join("log").exists());
+}
+
+#[test]
+fn survivor_is_recovered_once_all_have_stopped() {
+    for has_admin_port in [true, false] {
+        let service = Service::new(2, has_admin_port);
+        let (survivor, other) = (service.start(1), service.start(2));
+        count_to_two(&survivor);
+        let cluster = format!("{:016x}", survivor.status().cluster.unwrap());
+        survivor.stop();
+
+        let config = service.file(1);
+        let recover = ["recover", "--config", &config, "--accept-loss", &cluster];
+        let refusal = run(2, &recover);
+        assert!(refusal.contains("replica 2"), "{refusal}");
+        other.stop();
+        run(0, &recover);
+        assert_eq!(count(&service.start(1)), "2");
+    }
 }

@@ -17,6 +17,7 @@ pub mod status;
 pub mod top;
 pub mod transfer;
 
+pub(crate) use access::dial;
 pub use access::{Access, BackupParts};
 pub use cluster::Cluster;
 pub use error::AdminError;

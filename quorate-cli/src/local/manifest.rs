@@ -206,7 +206,7 @@ fn is_active(followers: &Followers) -> bool {
 }
 
 fn read_text(path: &Path) -> Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match quorate::text::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         text => text.map(Some).with_context(|| format!("cannot read {}", path.display())),
     }

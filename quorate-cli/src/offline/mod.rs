@@ -4,6 +4,8 @@
 mod commands;
 mod inspect;
 pub mod log_command;
+pub mod recover;
+pub mod restore;
 
 pub use commands::{Commands, quote_bytes};
 pub use inspect::history_line;

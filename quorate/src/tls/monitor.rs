@@ -69,9 +69,6 @@ impl Monitor {
 
     /// Reports to `replica` until it stops.
     pub(crate) fn start(mut self, replica: Handle) -> io::Result<()> {
-        if self.ports.is_empty() {
-            return Ok(());
-        }
         let ports: Vec<_> = self.ports.iter().map(Arc::downgrade).collect();
         replica.add_metrics(move |page, _| {
             let expiry = |files: Arc<Watched>| {
@@ -86,6 +83,9 @@ impl Monitor {
             );
         });
 
+        if self.ports.is_empty() {
+            return Ok(());
+        }
         self.report(&replica);
         let run = move || {
             while !replica.is_stopped() {

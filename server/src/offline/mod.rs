@@ -1,7 +1,6 @@
 //! What the offline commands in [`quorate_cli::offline`] need to know about the Redis data set.
 
 mod commands;
-pub mod recover;
 pub mod replay;
 pub mod restore;
 

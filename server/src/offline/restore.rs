@@ -1,8 +1,8 @@
-//! `quorate restore`: creates a new cluster from a backup or a Redis RDB file.
+//! What `quorate restore` adds for the server: it checks that the data set loads, imports Redis RDB
+//! files, and creates local clusters.
 
 use crate::backup::{expiry_note, load, summarize};
 use anyhow::{Context, Result, anyhow, bail};
-use quorate::options::StorageBackend;
 use quorate::{Builder, random};
 use quorate_cli::arguments::RestoreArgs;
 use quorate_cli::backup::Summary;
@@ -11,15 +11,14 @@ use quorate_cli::config::Config;
 use quorate_cli::config::memory;
 use quorate_cli::local::cluster_directory::ClusterDirectory;
 use quorate_cli::local::manifest::{self, Manifest};
+use quorate_cli::offline::restore::{self, Input, print};
 use quorate_cli::output::quantity;
-use quorate_cli::progress::{Counted, Progress, megabytes};
+use quorate_cli::progress::megabytes;
 use quorate_cli::shell::quoted;
 use quorate_machine::checkpoint_view;
 use quorate_store::{Collection, Item, Kind, Limits, Store, rdb};
 use sha2::{Digest, Sha256};
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, IsTerminal, Read, Seek, Write};
-use std::os::fd::AsFd;
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -32,26 +31,23 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// If the backup is corrupt or incomplete, or a directory is not empty. In that case nothing is
 /// restored.
 pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
+    let mut input = Input::open(&args.file, rdb::HEADER_BYTES)?;
     if let Some(directory) = &args.dir {
-        return restore_local(args, directory);
+        return restore_local(args, input, directory);
+    }
+    if rdb::version(input.start()).is_none() && !input.identify()?.1.is_server() {
+        return restore::run(args, input);
     }
 
     let configs = args.config.iter().map(|path| Config::read(path));
     let configs = configs.collect::<Result<Vec<_>>>()?;
-    restore(args, &configs)?;
-    let is_member = |node: u16| configs.iter().any(|config| config.replica.node == node);
-    let mut listed = configs.iter().flat_map(|config| &config.members);
-    print("Next: start all replicas, and run `quorate init` to create the new cluster.\n");
-    if listed.any(|member| !is_member(member.node)) {
-        print(
-            "The other replicas need an EMPTY directory, or one restored from this same backup.\n",
-        );
-    }
+    restore(args, input, &configs)?;
+    restore::print_next_steps(&configs);
     Ok(ExitCode::SUCCESS)
 }
 
 /// Restores a cluster for `quorate cluster`.
-fn restore_local(args: &RestoreArgs, directory: &Path) -> Result<ExitCode> {
+fn restore_local(args: &RestoreArgs, input: Input, directory: &Path) -> Result<ExitCode> {
     let directory = ClusterDirectory::lock(manifest::directory(Some(directory))?)?;
     let path = &directory.path;
     if Manifest::read(path)?.is_some() {
@@ -61,7 +57,7 @@ fn restore_local(args: &RestoreArgs, directory: &Path) -> Result<ExitCode> {
     let manifest = Manifest::default();
     let configs: Vec<Config> =
         (1..=manifest.replicas).map(|node| manifest.config(path, node)).collect();
-    restore(args, &configs).inspect_err(|_| directory.discard())?;
+    restore(args, input, &configs).inspect_err(|_| directory.discard())?;
     directory.request_init()?;
     manifest.write(path)?;
     print(&format!("Start it with: quorate cluster --dir {}\n", quoted(path)));
@@ -69,56 +65,27 @@ fn restore_local(args: &RestoreArgs, directory: &Path) -> Result<ExitCode> {
 }
 
 /// Writes the backup into the directories of these replicas.
-fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
-    let backup = &args.file;
+fn restore(args: &RestoreArgs, input: Input, configs: &[Config]) -> Result<()> {
     let started = Instant::now();
-    let members: Vec<Builder> = configs.iter().map(Config::bare_builder).collect();
-    if configs.iter().any(|config| config.replica.storage_backend == StorageBackend::Memory) {
-        bail!(
-            "cannot restore to a replica with storage_backend = \"memory\", because it keeps no \
-             data on disk: choose another storage backend in its configuration"
-        );
-    }
-
-    let unreadable = || format!("cannot read {}", backup.display());
-    let input = open(backup).with_context(unreadable)?;
-    let metadata = input.metadata().with_context(unreadable)?;
-    let mut header = Vec::new();
-    (&input).take(rdb::HEADER_BYTES as u64).read_to_end(&mut header).with_context(unreadable)?;
-    let is_rdb = rdb::version(&header).is_some();
-    let failed = || format!("{} was not restored", backup.display());
-
-    // A pipe can only be read once, so it gets a random identity and skips the pass below.
-    let mut identity = [random(), random(), random()];
-    let mut note = String::new();
-    if metadata.is_file() {
-        let after_header = (&input).stream_position().with_context(unreadable)?;
-        let whole = header.chain(&input);
-        match is_rdb {
-            true => identity = identify(whole).with_context(failed)?,
-            false => {
-                let (_, machine) = load(whole).with_context(failed)?;
-                note = expiry_note(machine.store());
-            }
-        }
-        (&input).seek(io::SeekFrom::Start(after_header)).with_context(unreadable)?;
-    }
-    let mut progress = Progress::new("restored");
-    progress.set_total(metadata.len());
-    let input = Counted { input: header.chain(input), progress };
-    if is_rdb {
-        let [digest, hash_key @ ..] = identity;
-        let store = read_rdb(input, hash_key, configs, args).with_context(failed)?;
+    let members = restore::builders(configs)?;
+    let failed = input.failure();
+    if rdb::version(input.start()).is_some() {
+        // A pipe can only be read once, so it gets a random identity.
+        let identity = input.preview(|whole| Ok(identify(whole)?))?;
+        let [digest, hash_key @ ..] = identity.unwrap_or_else(|| [random(), random(), random()]);
+        let store = read_rdb(input.into_reader()?, hash_key, configs, args);
+        let store = store.context(failed.clone())?;
         let view = checkpoint_view(&store);
-        quorate::backup::import(view, quorate_store::VERSION, digest, &members)
-            .with_context(failed)?;
+        quorate::backup::import(view, quorate_store::VERSION, digest, &members).context(failed)?;
         let keys = quantity(store.len(), "key", "keys");
         let seconds = started.elapsed().as_secs_f64();
         print(&format!("imported {keys} in {seconds:.1} s\n"));
         return Ok(());
     }
 
-    let summary = restore_backup(input, &members).with_context(failed)?;
+    let note = input.preview(|whole| Ok(expiry_note(load(whole)?.1.store())))?;
+    let note = note.unwrap_or_default();
+    let summary = restore_backup(input.into_reader()?, &members).context(failed)?;
     let seconds = started.elapsed().as_secs_f64();
     print(&format!("restored {summary}, in {seconds:.1} s\n{note}"));
     Ok(())
@@ -142,18 +109,6 @@ fn restore_backup(input: impl Read, members: &[Builder]) -> Result<Summary> {
              this command wrote to the data directories"
         )
     })
-}
-
-/// Opens a file, or standard input for `-`.
-fn open(path: &Path) -> io::Result<File> {
-    match path == Path::new("-") {
-        false => File::open(path),
-        true if io::stdin().is_terminal() => Err(io::Error::other(
-            "refusing to read a backup from a terminal: redirect standard input, or give a \
-                 file name",
-        )),
-        true => Ok(io::stdin().as_fd().try_clone_to_owned()?.into()),
-    }
 }
 
 /// Derives three numbers from the whole file, so that importing it gives the same state on every
@@ -279,9 +234,4 @@ fn is_geo_index(collection: &Collection) -> bool {
         score.is_some_and(|score| (1 << 44..1 << 52).contains(&score))
     };
     collection.kind() == Kind::SortedSet && collection.export().take(100).all(is_geohash)
-}
-
-/// Prints without failing, because the restore is complete whether or not we can print the result.
-fn print(text: &str) {
-    let _ = io::stdout().write_all(text.as_bytes());
 }

@@ -209,7 +209,7 @@ fn escape_json(json: Value) -> Value {
 }
 
 /// Opens a connection to a `HOST:PORT` address.
-fn dial(address: &str) -> io::Result<TcpStream> {
+pub(crate) fn dial(address: &str) -> io::Result<TcpStream> {
     let address: HostPort = address.parse().map_err(io::Error::other)?;
     let resolved = address.to_string().to_socket_addrs().map_err(|error| {
         io::Error::other(format!("{error}; check the host name, and that the host is up"))

@@ -1,17 +1,18 @@
 //! `quorate recover`: starts a new cluster from the replicas that survived a permanent quorum loss.
 
+use super::log_command::slot_range;
+use crate::admin::{self, AdminError, Cluster, Poll};
+use crate::arguments::RecoverArgs;
+use crate::config::Config;
+use crate::hint::Hint;
+use crate::output::escape;
+use crate::shell::quoted;
 use anyhow::{Result, anyhow, bail};
-use quorate::NodeId;
 use quorate::repair::{RecoverError, Recovery};
-use quorate_cli::admin::{self, AdminError};
-use quorate_cli::arguments::RecoverArgs;
-use quorate_cli::config::Config;
-use quorate_cli::hint::Hint;
-use quorate_cli::offline::log_command::slot_range;
-use quorate_cli::shell::quoted;
-use quorate_cli::{print, println};
+use quorate::{ApplicationIdentity, NodeId};
 use quorate_consensus::BootstrapRecord;
 use quorate_pmem_log::LogReader;
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
@@ -22,7 +23,7 @@ use std::process::ExitCode;
 /// When the directories do not match, no recovery is necessary, or a replica of the cluster is
 /// still running.
 pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
-    let config = Config::read(&args.config)?;
+    let config = Config::read_any(&args.config)?;
     let directory = &config.replica.directory;
     let plan = if args.from_non_voter { Recovery::plan_from_non_voter } else { Recovery::plan };
     let plan = match plan(directory, &args.merge) {
@@ -44,7 +45,7 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
         }
         plan => plan?,
     };
-    check_stopped(&config, &plan)?;
+    check_stopped(&args.config, &config, &plan)?;
 
     let cluster = format!("{:016x}", plan.cluster());
     print!("{}", text(&plan, &directory.display().to_string(), &cluster));
@@ -103,19 +104,45 @@ fn recovered_from(directory: &Path) -> Option<u64> {
 
 /// Fails if any replica of the old cluster is still running, because it could keep serving
 /// alongside the new cluster.
-fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
-    let mut addresses: Vec<String> = config.client_addresses();
-    let known = plan.configuration().addresses.iter().map(|at| at.client.clone());
-    addresses.extend(known.filter(|address| !address.is_empty()));
-    addresses.sort();
-    addresses.dedup();
+fn check_stopped(path: &Path, config: &Config, plan: &Recovery) -> Result<()> {
+    let logged = &plan.configuration().addresses;
+    if ApplicationIdentity::of_log(&LogReader::open_live(&config.replica.directory)?).is_server() {
+        let mut addresses = BTreeSet::from_iter(config.client_addresses());
+        addresses.extend(logged.iter().map(|at| at.client.clone()).filter(|at| !at.is_empty()));
+        let addresses = Vec::from_iter(addresses);
+        return check_polls(&Cluster { addresses, ..Cluster::from_config(config) }.poll(), plan);
+    }
 
+    let polls = match config.admin_addresses().is_empty() {
+        true => Vec::new(),
+        false => Cluster::from_file(path, None)?.poll(),
+    };
+    check_polls(&polls, plan)?;
+
+    // A service may have no admin port, and the log doesn't record those of later members.
+    let has_replied = |node| polls.iter().filter_map(Poll::reachable).any(|it| it.node == node);
+    let listed = config.members.iter().map(|member| (NodeId(member.node), member.peer.to_string()));
+    let peers: BTreeSet<_> =
+        listed.chain(logged.iter().map(|at| (at.node, at.peer.clone()))).collect();
+    for (node, address) in peers {
+        if !has_replied(node) && admin::dial(&address).is_ok() {
+            bail!(
+                "replica {node} may still be running, because its peer address {} accepts \
+                 connections: stop it first. If its directory survived, pass that with --merge",
+                escape(&address)
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless each poll has found no process, or a replica of another cluster.
+fn check_polls(polls: &[Poll], plan: &Recovery) -> Result<()> {
     let cluster = plan.cluster();
-    let polls = admin::Cluster { addresses, ..admin::Cluster::from_config(config) }.poll();
-    if let Some(rejection) = admin::rejection(&polls) {
+    if let Some(rejection) = admin::rejection(polls) {
         bail!("cannot check that all replicas are stopped: {rejection}");
     }
-    for poll in &polls {
+    for poll in polls {
         if let Err(error @ AdminError::NoReply(_)) = &poll.status {
             bail!(
                 "cannot check that all replicas are stopped: {} accepts connections but does not \
