@@ -6,7 +6,7 @@ use super::{HostRunner, SyncPool};
 use parking_lot::Mutex;
 use quorate::hosting::RouteError;
 use quorate::hosting::{Listener, Router, Template};
-use quorate::options::NodeOptions;
+use quorate::options::{NodeOptions, OptionError};
 use quorate::{AnyStateMachine, Builder, Handle, NodeId, StartError};
 use quorate_consensus::Incarnation;
 use quorate_ffi::thread::CpuMask;
@@ -98,26 +98,28 @@ impl Host {
         let options = builder.node_options(builder.members())?;
         if options.dedicated_core.is_some() {
             let message = "shards do not support a dedicated core: remove `dedicated_core`";
-            return Err(StartError::option("dedicated_core", message));
+            return Err(OptionError::new("dedicated_core", message).into());
         }
         if options.unstable.passive {
-            return Err(StartError::option(
+            return Err(OptionError::new(
                 "passive",
                 "shards do not support passive followers, because they share their connections: \
                  turn off `passive`",
-            ));
+            )
+            .into());
         }
 
         // Otherwise the shards would silently ignore this log and start empty.
         if let Some(log) = builder.log_options().ok().filter(LogOptions::has_log) {
-            return Err(StartError::option(
+            return Err(OptionError::new(
                 "directory",
                 format!(
                     "{} contains the log of a single replica, which a shard host would ignore: \
                      move its files into the subdirectory `shard-ID`, or choose another directory",
                     log.directory.display()
                 ),
-            ));
+            )
+            .into());
         }
 
         let transport = builder.take_transport()?;
@@ -245,7 +247,7 @@ impl ShardBuilder<'_> {
         let transport = host
             .runner
             .open_among(ShardId(id), &members)
-            .map_err(|error| StartError::option("shard", error.to_string()))?;
+            .map_err(|error| OptionError::new("shard", error.to_string()))?;
 
         let medium = open_medium(log.medium, &log.directory)?;
         check_directory(&medium, &options, &*machine)?;

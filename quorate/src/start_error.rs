@@ -96,8 +96,7 @@ fn thread_advice(error: &io::Error) -> &'static str {
 }
 
 impl StartError {
-    #[doc(hidden)]
-    pub fn option(option: &'static str, message: impl Into<String>) -> Self {
+    pub(crate) fn option(option: &'static str, message: impl Into<String>) -> Self {
         Self::Options(OptionError::new(option, message))
     }
 
