@@ -2,6 +2,7 @@
 
 use crate::config::location::CONFIG_VARIABLE;
 use crate::config::{Followers, TimerConfig, TransportKind, choices};
+use crate::duration::parse_timeout;
 use crate::point_in_time;
 use crate::setup::{CA_DAYS, Host, Name, Service};
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -331,9 +332,9 @@ impl ClusterAddressArgs {
 /// `quorate init`
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// Give up after N seconds. It is safe to run the command again.
-    #[arg(long, value_name = "N", default_value_t = 30)]
-    pub timeout: u64,
+    /// Give up after this long. It is safe to run the command again.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_timeout)]
+    pub timeout: Duration,
     /// The replicas.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
@@ -390,9 +391,9 @@ pub struct TransferArgs {
     /// ID of the new leader [default: the most suitable follower].
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
     pub to: Option<u16>,
-    /// Give up after N seconds. It is safe to run the command again.
-    #[arg(long, value_name = "N", default_value_t = 30)]
-    pub timeout: u64,
+    /// Give up after this long. It is safe to run the command again.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_timeout)]
+    pub timeout: Duration,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
@@ -416,9 +417,9 @@ pub struct RebuildArgs {
     /// Admin address of the replica, or the server's client address.
     #[arg(value_name = "HOST:PORT")]
     pub addr: String,
-    /// Stop waiting after N seconds. The rebuild continues in the background.
-    #[arg(long, value_name = "N", default_value_t = 600)]
-    pub timeout: u64,
+    /// Stop waiting after this long. The rebuild continues in the background.
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_timeout)]
+    pub timeout: Duration,
     /// The credentials.
     #[command(flatten)]
     pub credentials: CredentialArgs,
@@ -431,9 +432,9 @@ pub struct CheckpointArgs {
     /// addresses, comma separated.
     #[arg(required = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub addr: Vec<String>,
-    /// Stop waiting after this many seconds. The checkpoint continues in the background.
-    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
-    pub timeout: u64,
+    /// Stop waiting after this long. The checkpoint continues in the background.
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_timeout)]
+    pub timeout: Duration,
     /// The credentials.
     #[command(flatten)]
     pub credentials: CredentialArgs,
@@ -586,9 +587,9 @@ pub struct MemberArgs {
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
-    /// Give up after this many seconds. If you run the command again, it resumes where it stopped.
-    #[arg(long, default_value_t = 300, value_name = "SECONDS")]
-    pub timeout: u64,
+    /// Give up after this long. If you run the command again, it resumes where it stopped.
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_timeout)]
+    pub timeout: Duration,
 }
 
 /// `quorate doctor`

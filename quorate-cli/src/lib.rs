@@ -31,6 +31,7 @@ pub mod bench;
 pub mod command_docs;
 pub mod config;
 pub mod doctor;
+mod duration;
 pub mod hint;
 pub mod local;
 pub mod logging;

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// See [`take`].
 pub fn run(args: &CheckpointArgs) -> Result<ExitCode> {
     let cluster = Cluster::with_credentials(&args.addr, &args.credentials)?;
-    let checkpoints = take(&cluster, Duration::from_secs(args.timeout))?;
+    let checkpoints = take(&cluster, args.timeout)?;
     for (address, taken) in args.addr.iter().zip(checkpoints) {
         println!("{address}: slot {}, {} bytes", taken.slot, taken.bytes);
     }

@@ -67,7 +67,7 @@ fn send(cluster: &Cluster, address: &str, grace: Grace) -> Result<InitReply, Adm
 /// When a replica rejects the request, or there is no cluster after the timeout.
 pub fn run(args: &InitArgs) -> Result<ExitCode> {
     let replicas = Cluster::select(&args.cluster, &[])?;
-    let deadline = Instant::now() + Duration::from_secs(args.timeout);
+    let deadline = Instant::now() + args.timeout;
     let mut explain_at = Some(Instant::now() + EXPLANATION_DELAY);
     loop {
         match attempt(&replicas)? {

@@ -236,7 +236,7 @@ impl Client {
 
     fn at(cluster: Cluster, args: &MemberArgs) -> Self {
         let now = Instant::now();
-        let deadline = now + Duration::from_secs(args.timeout);
+        let deadline = now + args.timeout;
         Self { cluster, deadline, last_progress: now }
     }
 

@@ -6,7 +6,6 @@ use crate::arguments::RebuildArgs;
 use anyhow::{Result, bail};
 use quorate::admin::{Error, Reply, Request};
 use std::process::ExitCode;
-use std::time::Duration;
 
 /// Runs the command.
 ///
@@ -24,7 +23,7 @@ pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
              to rebuild"
         );
     }
-    match cluster.access.request(address, &Request::Rebuild, Duration::from_secs(args.timeout)) {
+    match cluster.access.request(address, &Request::Rebuild, args.timeout) {
         Ok(Reply::Rebuilt(slot)) => {
             println!("replica {node} was rebuilt from a peer's checkpoint at slot {slot}");
             Ok(ExitCode::SUCCESS)

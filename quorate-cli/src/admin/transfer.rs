@@ -21,7 +21,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// When there is no leader, or the request fails.
 pub fn run(args: &TransferArgs) -> Result<ExitCode> {
     let cluster = Cluster::select(&args.cluster, &[])?;
-    let deadline = Instant::now() + Duration::from_secs(args.timeout);
+    let deadline = Instant::now() + args.timeout;
     let to = args.to.map(NodeId);
     let mut polls = cluster.poll_members();
     let (_, old) = leader(&polls).with_context(|| admin::missing_leader(&polls))?;

@@ -77,7 +77,7 @@ pub struct BenchArgs {
 }
 
 fn duration(text: &str) -> Result<Duration> {
-    let time = humantime::parse_duration(text)?;
+    let time = crate::duration::parse_timeout(text)?;
     ensure!((1..=20_000).contains(&time.as_millis()), "the time must be between 1ms and 20s");
     Ok(time)
 }
