@@ -116,7 +116,7 @@ static void a_replica_starts_from_a_file(void) {
     // As in the server's file, `mb` is 2^20.
     static char command[(1 << 20) + 1];
     REQUIRE(AWAIT(node, quorate_propose, command, 1040000, 0).code == QUORATE_OK);
-    REQUIRE(AWAIT(node, quorate_propose, command, sizeof command, 0).code != QUORATE_OK);
+    REQUIRE(quorate_propose(node.queue, command, sizeof command, 0) != QUORATE_OK);
     stop(&node);
 }
 
