@@ -475,12 +475,12 @@ impl NodeOptions {
             ("campaign_delay_max", self.campaign_delay_max, zero..=seconds(300)),
             ("spin", self.unstable.spin, zero..=seconds(10)),
         ];
-        // Whole hours and `Duration::MAX` are how people say that they don't want a limit.
+        // A long limit is deliberate if it is in quarters of an hour, or close to `Duration::MAX`.
         for (name, time) in [
             ("request_timeout", self.request_timeout),
             ("checkpoint_replay_time", self.checkpoint_replay_time),
         ] {
-            if !time.as_secs().is_multiple_of(3600) && time < Duration::from_hours(24 * 365) {
+            if !time.as_secs().is_multiple_of(900) && time < Duration::from_hours(24 * 365) {
                 ranges.push((name, time, zero..=seconds(3600)));
             }
         }
@@ -662,6 +662,7 @@ mod tests {
         assert!(refused(|it| it.checkpoint_bytes_per_second = 64).ends_with("64MiB?"));
 
         check(|it| it.request_timeout = Duration::from_hours(24)).unwrap();
+        check(|it| it.request_timeout = Duration::from_mins(90)).unwrap();
         check(|it| it.request_timeout = Duration::MAX).unwrap();
         check(|it| it.checkpoint_log_bytes = 0).unwrap();
     }

@@ -6,6 +6,8 @@ use bytesize::ByteSize;
 
 /// Minimum for `process_memory_bytes`. A smaller number probably means that the unit was left out.
 const MEMORY_BYTES_MIN: u64 = 16 << 20;
+/// More client threads than this are probably meant as a number of connections.
+const THREADS_MAX: usize = 1024;
 
 /// The error for a file that belongs to the library service `name`.
 pub(super) fn foreign_file(name: &str) -> Error {
@@ -98,6 +100,12 @@ impl Config {
             client.connections_max != Some(0),
             "client.connections_max is 0, which would refuse every client. If you meant no limit, \
              remove the key or write a large number"
+        );
+        ensure!(
+            client.threads <= THREADS_MAX,
+            "client.threads is {}, but must be at most {THREADS_MAX}: each thread serves many \
+             connections. Use 0 to choose from the available CPUs",
+            client.threads
         );
         if let Some(timeout) = client.request_timeout {
             ensure!(!timeout.is_zero(), "client.request_timeout must be greater than 0");

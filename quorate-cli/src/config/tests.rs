@@ -301,6 +301,7 @@ fn a_value_with_the_wrong_unit_is_rejected_with_its_key() {
         ("client.buffer_bytes_max", "32", "'32MB'"),
         ("client.request_timeout", "0", "'10m'"),
         ("client.connections_max", "0", "1"),
+        ("client.threads", "10000", "8"),
         ("client.rdma_memory_max", "64", "'64mb'"),
     ] {
         let check = |value| parse_with(&format!("{key} = {value}")).unwrap().check();

@@ -49,8 +49,8 @@ macro_rules! bail {
 
 mod check;
 mod client;
+mod host;
 mod location;
-mod ports;
 mod secret;
 mod sections;
 mod start;

@@ -256,7 +256,7 @@ pub struct TimerConfig {
     pub election_timeout: Option<Duration>,
     /// Leader lease duration. Under a lease the leader serves reads without a quorum round trip. 0
     /// disables leases.
-    #[serde(with = "units::duration")]
+    #[serde(with = "units::timeout")]
     pub lease: Option<Duration>,
     /// Maximum rate error of any replica's clock, in parts per million. Only leases depend on it.
     pub clock_drift_ppm: Option<u32>,
@@ -264,7 +264,7 @@ pub struct TimerConfig {
     #[serde(with = "units::timeout")]
     pub request_timeout: Option<Duration>,
     /// [`NodeOptions::execution_grace`].
-    #[serde(with = "units::duration")]
+    #[serde(with = "units::timeout")]
     pub execution_grace: Option<Duration>,
     /// [`NodeOptions::campaign_delay_max`].
     #[serde(with = "units::duration")]

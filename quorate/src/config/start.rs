@@ -218,7 +218,7 @@ impl Config {
     /// # Errors
     /// If a replica could not start with this configuration, or its peers would reject it.
     pub fn check_start(&self, own_ports: &[(&str, HostPort)]) -> Result<(), ConfigError> {
-        self.check_ports(own_ports)?;
+        self.check_host(own_ports)?;
         self.peer_tls_files().iter().try_for_each(TlsFiles::check).map_err(ConfigError::new)?;
         self.remote_tls_files().iter().try_for_each(TlsFiles::check).map_err(in_remote)?;
         self.builder()?.check().map_err(|error| with_keys(&error.to_string(), &METHOD_KEYS))

@@ -129,6 +129,7 @@ fn slips_get_their_likely_meaning() {
     for (line, meant) in [
         ("timers.election_timeout = '500m'", "did you mean 500ms?"),
         ("timers.request_timeout = '300m'", "did you mean \"300ms\"?"),
+        ("timers.execution_grace = '500m'", "did you mean \"500ms\"?"),
         ("checkpoints.history = '5M'", "did you mean \"5m\""),
         ("checkpoints.history = '1month'", "write \"30d\""),
         ("checkpoints.bytes_per_second = 64", "checkpoints.bytes_per_second is only 64 bytes"),
@@ -197,6 +198,10 @@ fn start_is_checked_without_starting() {
 
     assert!(check(MINIMAL.replace("127.0.0.1", "0.0.0.0")).unwrap_err().contains("authentication"));
     check(secured.replace("127.0.0.1", "0.0.0.0")).unwrap();
+    let core = MINIMAL.replace("directory", "dedicated_core = 99999\ndirectory");
+    assert!(check(core).unwrap_err().contains("no such CPU"));
+    let below_file = MINIMAL.replace("data", &format!("{}/log", secret.path().display()));
+    assert!(check(below_file).unwrap_err().contains("is a file"));
     let remote = format!("{secured}[remote]\nlisten = '127.0.0.1:7001'\n");
     assert!(check(remote.clone()).unwrap_err().contains("unauthenticated clients"));
     assert!(check(remote + &secret_file).unwrap_err().contains("the same as the replicas'"));

@@ -1,14 +1,15 @@
-//! Checks that a replica could open its ports. They may be open already, by the running replica.
+//! Checks a configuration against this host. The replica may be running, so nothing is opened.
 
 use super::{Config, ConfigError};
 use crate::HostPort;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
 
 impl Config {
-    /// Checks that the addresses to listen on resolve, belong to one host and don't clash. `own` has
-    /// the application's addresses, each with its key.
-    pub(super) fn check_ports(&self, own: &[(&str, HostPort)]) -> Result<(), ConfigError> {
+    /// Checks that the addresses to listen on resolve, belong to one host and don't clash, and that
+    /// the CPU and the directory can exist. `own` has the application's addresses, each with its key.
+    pub(super) fn check_host(&self, own: &[(&str, HostPort)]) -> Result<(), ConfigError> {
         let metrics = self.metrics.listen.as_ref().map(|address| ("metrics.listen", address));
         let ours: [Option<(&str, &HostPort)>; _] =
             [self.peer_address(), self.remote_address(), self.admin_address(), metrics];
@@ -31,13 +32,29 @@ impl Config {
             Some(("member.peer", address)) => Some(*address),
             _ => self.member(self.replica.node).and_then(|it| Some((it.peer.ip()?, 0).into())),
         };
-        if peer.is_some_and(|peer| !is_foreign(peer))
-            && let Some((key, address)) = ports.iter().find(|(_, address)| is_foreign(*address))
-        {
+        if peer.is_none_or(is_foreign) {
+            return Ok(());
+        }
+        if let Some((key, address)) = ports.iter().find(|(_, address)| is_foreign(*address)) {
             bail!(
                 "cannot listen on {address} ({key}): use an address that belongs to this host, or \
                  0.0.0.0 for all of them"
             );
+        }
+        self.check_core_and_directory()
+    }
+
+    fn check_core_and_directory(&self) -> Result<(), ConfigError> {
+        // The replica may be allowed other CPUs than this process, so only a missing one counts.
+        let exists = |cpu| Path::new(&format!("/sys/devices/system/cpu/cpu{cpu}")).exists();
+        if let Some(cpu) = self.dedicated_cpu().filter(|cpu| exists(0) && !exists(*cpu)) {
+            bail!(
+                "replica.dedicated_core is {cpu}, but this host has no such CPU: they count from \
+                 0, and -1 is the last one"
+            );
+        }
+        if let Some(file) = self.replica.directory.ancestors().find(|path| path.is_file()) {
+            bail!("replica.directory cannot be created, because {} is a file", file.display());
         }
         Ok(())
     }
