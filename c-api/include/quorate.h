@@ -506,9 +506,9 @@ quorate_code quorate_replay(const quorate_machine *machine,
                             const quorate_target *target,
                             const char *path);
 
-// Loads the backup file `path` into `machine`, which must be an in-memory state machine, and blocks
-// until that is done. This shows that the backup is intact, and that this release of your program
-// can restore it. The callbacks run on your thread.
+// Loads the backup file `path` into `machine`, which must be an in-memory state machine, and
+// blocks until that is done. This shows that the backup is intact, and that this release of your
+// program can restore it. The callbacks run on your thread.
 quorate_code quorate_load_backup(const quorate_machine *machine, const char *path);
 
 // Starts a replica on its own threads, and copies `options` and `machine`. It returns without

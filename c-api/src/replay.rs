@@ -100,9 +100,9 @@ pub unsafe extern "C" fn quorate_replay(
     })
 }
 
-/// Loads the backup file `path` into `machine`, which must be an in-memory state machine, and blocks
-/// until that is done. This shows that the backup is intact, and that this release of your program
-/// can restore it. The callbacks run on your thread.
+/// Loads the backup file `path` into `machine`, which must be an in-memory state machine, and
+/// blocks until that is done. This shows that the backup is intact, and that this release of your
+/// program can restore it. The callbacks run on your thread.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_load_backup(machine: *const Machine, path: *const c_char) -> Code {
     entry(|| {

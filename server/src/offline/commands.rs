@@ -30,8 +30,8 @@ impl Commands for RedisCommands {
         }
     }
 
-    /// Formats the database, the name and the first key of a command and of each command inside it, if
-    /// its name or that of the enclosing command is wanted: `2  DEL "a" and 3 more (in EXEC)`.
+    /// Formats the database, the name and the first key of a command and of each command inside it,
+    /// if its name or that of the enclosing command is wanted: `2  DEL "a" and 3 more (in EXEC)`.
     fn rows(&self, command: &[u8], wanted: &[String]) -> Vec<String> {
         let is_wanted = |name: &str| wanted.is_empty() || wanted.iter().any(|it| it == name);
         let summaries = summarize(command);
