@@ -1,9 +1,12 @@
 //! A job queue with leases: three processes, each with an HTTP API.
 //!
-//! Run `cargo run --bin jobs -- 1`, then do the same for replicas 2 and 3 in other terminals.
-//! The first time only, add the argument `init` to one of them to create the cluster. Then try:
-//!
 //! ```sh
+//! quorate setup --service jobs --dir target/jobs localhost:7001 localhost:7002 localhost:7003
+//! for n in 1 2 3; do
+//!     cargo run --bin jobs -- target/jobs/localhost_700$n/replica.toml 127.0.0.1:800$n &
+//! done
+//! quorate init --config target/jobs/localhost_7001/replica.toml   # the first time only
+//!
 //! curl 127.0.0.1:8001/jobs -d 'send mail'              # add a job
 //! curl 127.0.0.1:8002/jobs/take -X POST                # {"id":1,"lease":1767225630000,…}
 //! curl 127.0.0.1:8003/jobs/1/1767225630000 -X DELETE   # job 1 is done
@@ -13,7 +16,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{delete, post};
 use axum::{Json, Router};
-use quorate::{Failure, Replica, Typed, TypedClient, TypedContext, TypedStateMachine};
+use quorate::{Builder, Failure, Typed, TypedClient, TypedContext, TypedStateMachine};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -89,19 +92,10 @@ async fn execute(client: Client, command: Command) -> Result<Json<Job>, (StatusC
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let mut arguments = std::env::args().skip(1).filter(|word| word != "init");
-    let usage = "usage: jobs REPLICA [init] [HOST] [DIRECTORY]";
-    let node: u16 = arguments.next().context(usage)?.parse()?;
-    let host = arguments.next().unwrap_or_else(|| "127.0.0.1".into());
-    let directory = arguments.next().unwrap_or_else(|| "target/jobs".into());
-
-    let replica = Replica::builder(node)
-        .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
-        .directory(format!("{directory}/{node}"))
-        .start(Typed::new(Jobs::default()))?;
-    if std::env::args().any(|word| word == "init") {
-        replica.handle().init().await?;
-    }
+    let mut arguments = std::env::args().skip(1);
+    let usage = "usage: jobs CONFIGURATION HOST:PORT";
+    let (file, address) = arguments.next().zip(arguments.next()).context(usage)?;
+    let replica = Builder::from_file(file)?.start(Typed::new(Jobs::default()))?;
     replica.ready().await?;
 
     let add = async |State(client), task| execute(client, Command::Add(task)).await;
@@ -115,7 +109,7 @@ async fn main() -> anyhow::Result<()> {
         .route("/jobs/{id}/{lease}", delete(finish))
         .with_state(Client::from(replica.handle()));
 
-    let listener = tokio::net::TcpListener::bind((host, 8000 + node)).await?;
+    let listener = tokio::net::TcpListener::bind(address).await?;
     let stop = async || drop(tokio::signal::ctrl_c().await);
     axum::serve(listener, service).with_graceful_shutdown(stop()).await?;
     replica.shutdown().await;

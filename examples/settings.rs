@@ -1,9 +1,12 @@
 //! Replicated settings that clients can watch for changes: three processes, each with an HTTP API.
 //!
-//! Run `cargo run --bin settings -- 1`, then do the same for replicas 2 and 3 in other terminals.
-//! The first time only, add the argument `init` to one of them to create the cluster. Then try:
-//!
 //! ```sh
+//! quorate setup --service settings --dir target/settings localhost:{7001,7002,7003}
+//! for n in 1 2 3; do
+//!     cargo run --bin settings -- target/settings/localhost_700$n/replica.toml 127.0.0.1:800$n &
+//! done
+//! quorate init --config target/settings/localhost_7001/replica.toml   # the first time only
+//!
 //! curl 127.0.0.1:8001/settings/after/0           # waits for the first change
 //! curl 127.0.0.1:8002/settings/color -d blue     # {"version":1,"values":{"color":"blue"}}
 //! ```
@@ -12,7 +15,7 @@ use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use quorate::{
-    AnyView, Consistency, Failure, Handle, Replica, Typed, TypedClient, TypedContext,
+    AnyView, Builder, Consistency, Failure, Handle, Typed, TypedClient, TypedContext,
     TypedStateMachine,
 };
 use serde::{Deserialize, Serialize};
@@ -79,26 +82,17 @@ async fn set(State(replica): State<Handle>, Path(name): Path<String>, value: Str
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut arguments = std::env::args().skip(1).filter(|word| word != "init");
-    let usage = "usage: settings REPLICA [init] [HOST] [DIRECTORY]";
-    let node: u16 = arguments.next().ok_or(usage)?.parse()?;
-    let host = arguments.next().unwrap_or_else(|| "127.0.0.1".into());
-    let directory = arguments.next().unwrap_or_else(|| "target/settings".into());
-
-    let replica = Replica::builder(node)
-        .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
-        .directory(format!("{directory}/{node}"))
-        .start(Typed::new(Settings::default()))?;
-    if std::env::args().any(|word| word == "init") {
-        replica.handle().init().await?;
-    }
+    let mut arguments = std::env::args().skip(1);
+    let usage = "usage: settings CONFIGURATION HOST:PORT";
+    let (file, address) = arguments.next().zip(arguments.next()).ok_or(usage)?;
+    let replica = Builder::from_file(file)?.start(Typed::new(Settings::default()))?;
     replica.ready().await?;
 
     let service = Router::new()
         .route("/settings/after/{version}", get(wait_for_change))
         .route("/settings/{name}", post(set))
         .with_state(replica.handle());
-    let listener = tokio::net::TcpListener::bind((host, 8000 + node)).await?;
+    let listener = tokio::net::TcpListener::bind(address).await?;
     tokio::select! {
         served = axum::serve(listener, service) => served?,
         // Don't shut down gracefully, because a watcher could keep us waiting forever.

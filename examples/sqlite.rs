@@ -1,21 +1,23 @@
 //! A replicated SQLite: three processes, each with a database file and SQL over HTTP.
 //!
-//! Run `cargo run --bin sqlite -- 1`, then do the same for replicas 2 and 3 in other terminals.
-//! Once all three are up, try:
-//!
 //! ```sh
-//! curl 127.0.0.1:8001/init -X POST    # once
+//! quorate setup --service sqlite --dir target/sqlite localhost:7001 localhost:7002 localhost:7003
+//! for n in 1 2 3; do
+//!     cargo run --bin sqlite -- target/sqlite/localhost_700$n/replica.toml 127.0.0.1:800$n &
+//! done
+//! quorate init --config target/sqlite/localhost_7001/replica.toml   # the first time only
+//!
 //! curl 127.0.0.1:8001/execute -d "CREATE TABLE notes (text); INSERT INTO notes VALUES ('hi')"
 //! curl 127.0.0.1:8002/query -d "SELECT * FROM notes"
 //! ```
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
-use axum::routing::{get, post};
+use axum::routing::post;
 use quorate::durable::{
     Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
 };
-use quorate::{Bytes, BytesMut, Context, Failure, Handle, Replica};
+use quorate::{Builder, Bytes, BytesMut, Context, Failure, Handle};
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -23,7 +25,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Batch, Connection, Error, ErrorCode, OptionalExtension};
 use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -72,7 +74,7 @@ impl Database {
 
     /// Opens a connection, runs `setup`, and installs the hooks that restrict clients' SQL.
     fn connect(file: PathBuf, setup: &str) -> rusqlite::Result<Self> {
-        let connection = Connection::open(&file)?;
+        let mut connection = Connection::open(&file)?;
         connection.execute_batch(setup)?;
         for name in FORBIDDEN_FUNCTIONS.split(' ') {
             let text = format!("{name}() is not deterministic; use a literal value instead");
@@ -85,12 +87,12 @@ impl Database {
         connection.authorizer(Some(move |request: AuthContext<'_>| {
             let is_denied = is_client.load(Ordering::Relaxed) && !is_allowed(&request);
             if is_denied { Authorization::Deny } else { Authorization::Allow }
-        }));
+        }))?;
         let has_used_last_id = Arc::new(AtomicBool::new(false));
         let is_last = Arc::clone(&has_used_last_id);
         connection.update_hook(Some(move |_, _: &str, _: &str, row_id| {
             is_last.fetch_or(row_id == i64::MAX, Ordering::Relaxed);
-        }));
+        }))?;
         Ok(Self {
             file,
             connection,
@@ -289,48 +291,21 @@ async fn execute(State(replica): State<Handle>, sql: Bytes) -> Response {
     respond(replica.propose(&sql).await)
 }
 
-async fn init(State(replica): State<Handle>) -> Response {
-    respond(replica.init().await.map(|outcome| format!("+{outcome:?}\n").into()))
-}
-
-async fn add_member(State(replica): State<Handle>, Path(node): Path<u16>, at: String) -> Response {
-    let added = replica.add_member(node, at).await;
-    respond(added.map(|members| format!("+{} voters\n", members.voters.len()).into()))
-}
-
-async fn status(State(replica): State<Handle>) -> String {
-    let status = replica.status();
-    let health = status.problem.map_or("healthy".into(), |problem| problem.to_string());
-    format!("slot {}, digest {:016x}, {health}\n", status.applied_slot, status.digest)
-}
-
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
-    let usage = "usage: sqlite REPLICA [HOST] [DIRECTORY]";
-    let node: u16 = arguments.next().ok_or(usage)?.parse()?;
-    let host = arguments.next().unwrap_or_else(|| "127.0.0.1".into());
-    let directory = PathBuf::from(arguments.next().unwrap_or_else(|| "target/sqlite".into()));
+    let usage = "usage: sqlite CONFIGURATION HOST:PORT";
+    let (file, address) = arguments.next().zip(arguments.next()).ok_or(usage)?;
 
-    fs::create_dir_all(&directory)?;
-    let database = Database::open(directory.join(format!("{node}.db")))?;
+    let database = Database::open(Path::new(&file).with_extension("db"))?;
     let wal = database.file.with_extension("db-wal");
-    let mut builder = Replica::builder(node)
-        .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
-        .directory(directory.join(node.to_string()));
-    if node > 3 {
-        builder = builder.member(node, format!("{host}:{}", 7000 + node));
-    }
-    let replica = builder.start(Durable::new(database))?;
+    let replica = Builder::from_file(file)?.start(Durable::new(database))?;
 
     let service = Router::new()
         .route("/execute", post(execute))
         .route("/query", post(|State(replica), sql| sqlite_reads::query(replica, wal, sql)))
-        .route("/init", post(init))
-        .route("/members/{node}", post(add_member))
-        .route("/status", get(status))
         .with_state(replica.handle());
-    let listener = tokio::net::TcpListener::bind((host, 8000 + node)).await?;
+    let listener = tokio::net::TcpListener::bind(address).await?;
     tokio::select! {
         served = axum::serve(listener, service) => served?,
         stopped = tokio::signal::ctrl_c() => stopped?,

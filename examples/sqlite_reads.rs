@@ -29,7 +29,7 @@ impl Database {
         let must_end = Arc::clone(&self.must_end_reads);
         let began = Instant::now();
         let is_over = move || must_end.load(Ordering::Relaxed) || began.elapsed() > READ_TIME_MAX;
-        view.connection.progress_handler(10_000, Some(is_over));
+        view.connection.progress_handler(10_000, Some(is_over)).map_err(io::Error::other)?;
         Ok(view)
     }
 

@@ -4,8 +4,8 @@
 
 #include "store.hpp"
 
-static const char HELP[] = "commands: init, ready, put KEY VALUE, append KEY VALUE, "
-                           "prepend KEY VALUE, delete KEY, get KEY, backup FILE, activate, status";
+static const char HELP[] = "commands: ready, put KEY VALUE, append KEY VALUE, prepend KEY VALUE, "
+                           "delete KEY, get KEY, status";
 
 static std::string execute(quorate::Replica &replica, quorate::Queue &queue, std::string line) {
     std::string_view rest = line;
@@ -14,30 +14,24 @@ static std::string execute(quorate::Replica &replica, quorate::Queue &queue, std
     if (verb == "put" || verb == "append" || verb == "prepend" || verb == "delete")
         queue.propose(line);
     else if (verb == "get") queue.query(rest);
-    else if (verb == "init") quorate::check(quorate_init(queue, 0));
     else if (verb == "ready") quorate::check(quorate_ready(queue, 0));
-    else if (verb == "activate") quorate::check(quorate_activate(queue, NEWEST_VERSION, 0));
-    else if (verb == "backup") quorate::check(quorate_backup(queue, std::string(rest).c_str(), 0));
     else return HELP;
     auto reply = quorate::reply(queue.wait());
     return std::string(reply.empty() && verb != "get" ? "ok" : reply);
 }
 
 int main(int argc, char **argv) try {
-    if (argc < 4) {
-        std::cerr << "usage: kv ID DIRECTORY HOST:PORT,HOST:PORT,... [OPTION=VALUE ...]\n";
+    if (argc < 2) {
+        std::cerr << "usage: kv DIRECTORY [OPTION=VALUE ...]\n";
         return 2;
     }
     auto log = [](void *, int, const char *line) { std::fprintf(stderr, "quorate: %s\n", line); };
     quorate::check(quorate_set_logger(QUORATE_LOG_WARNING, log, nullptr));
 
-    std::string home = argv[2];
-    quorate::Options options(std::atoi(argv[1]));
-    options.set("directory", home + "/log").set("readmit", "true");
-    std::string_view members = argv[3];
-    for (uint16_t id = 1; !members.empty(); id++)
-        options.add_member(id, std::string(take_word(members, ',')));
-    for (int i = 4; i < argc; i++) {
+    std::string home = argv[1];
+    auto options = quorate::Options::from_file(home + "/replica.toml");
+    options.set("readmit", "true");
+    for (int i = 2; i < argc; i++) {
         std::string_view value = argv[i];
         std::string name(take_word(value, '='));
         options.set(name, std::string(value));

@@ -45,7 +45,7 @@ def used_mib(path):
 
 
 def run(replicas):
-    assert replicas[0].ask("init") == "ok"
+    assert replicas[0].administer("init", "--timeout", "180") == "ok"
     for key in range((int(sys.argv[2]) << 20) // VALUE_BYTES):
         value = base64.b64encode(os.urandom(VALUE_BYTES * 3 // 4)).decode()
         assert replicas[0].ask(f"put {key:08} {value}") == "ok"

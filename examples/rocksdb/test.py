@@ -2,7 +2,8 @@
 """test.py KV [--rdma]: upgrades and kills replicas under load, then checks their databases.
 
 The cluster starts with the previous release, KV-old. Each write appends a unique token to a key, so
-lost and duplicated writes both show up in the dump from RocksDB's `ldb`.
+lost and duplicated writes both show up in the dump from RocksDB's `ldb`. Set `QUORATE` if the
+`quorate` command is not on the PATH.
 """
 
 import itertools
@@ -15,11 +16,15 @@ import sys
 import tempfile
 import threading
 import time
+from pathlib import Path
 
 NEW, OLD = sys.argv[1], sys.argv[1] + "-old"
 RDMA = "--rdma" in sys.argv
 HOST = os.environ["QUORATE_ADDRESSES"] if RDMA else f"127.76.{os.getpid() % 250}.1"
-MEMBERS = ",".join(f"{HOST}:{7100 + number}" for number in (1, 2, 3))
+MEMBERS = "".join(
+    f"[[member]]\nnode = {it}\npeer = '{HOST}:{7100 + it}'\nadmin = '{HOST}:{7300 + it}'\n"
+    for it in (1, 2, 3)
+)
 # Keep the log short, so that a replica that has lost its disk has to fetch a snapshot.
 OPTIONS = ["segment_bytes=1MiB", "checkpoint_log_bytes=256KiB", "log_tail_bytes=0"]
 if RDMA:
@@ -37,8 +42,12 @@ class Replica:
         self.start()
 
     def start(self):
+        os.makedirs(self.home, exist_ok=True)
+        Path(self.home, "admin.secret").write_text("the operator of this one test")
+        config = f"replica.node = {self.number}\nadmin.secret_file = 'admin.secret'\n{MEMBERS}"
+        Path(self.home, "replica.toml").write_text(config)
         # Popen resets SIGPIPE in the child, so a SIGPIPE raised by the library would kill it.
-        command = [self.program, str(self.number), self.home, MEMBERS, *OPTIONS]
+        command = [self.program, self.home, *OPTIONS]
         with open(f"{self.home}.stderr", "a") as log:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
             self.process = subprocess.Popen(command, text=True, **pipes)
@@ -61,6 +70,14 @@ class Replica:
             except BrokenPipeError:
                 return ""
             return process.stdout.readline().strip()
+
+    def administer(self, *words: str) -> str:
+        """Runs the `quorate` command against this replica. Returns its error, or "ok"."""
+        command = [os.environ.get("QUORATE", "quorate"), *words]
+        command += ["--addr", f"{HOST}:{7300 + self.number}"]
+        command += ["--admin-secret-file", f"{self.home}/admin.secret"]
+        result = subprocess.run(command, text=True, capture_output=True)
+        return "ok" if result.returncode == 0 else result.stdout + result.stderr
 
     def status(self):
         return json.loads(self.ask("status"))
@@ -105,7 +122,7 @@ def upgrade(replicas):
     canary.replace_program(NEW)
     settle(replicas)
     assert canary.ask("prepend new early") == "error: unknown command"
-    assert "replica 1 only supports version 1" in canary.ask("activate")
+    assert "replica 1 only supports version 1" in canary.administer("activate", "2")
     outgrow_checkpoints(canary)
     canary.replace_program(OLD)
     settle(replicas)
@@ -114,7 +131,7 @@ def upgrade(replicas):
         replica.replace_program(NEW)
         settle(replicas)
     assert canary.ask("prepend new early") == "error: unknown command"
-    assert canary.ask("activate") == "ok"
+    assert canary.administer("activate", "2") == "ok"
     assert [it.ask(f"prepend new {it.number}") for it in replicas] == ["ok"] * 3
 
     # The old release refuses to start, or stops as soon as it learns that the activation committed.
@@ -131,7 +148,7 @@ def upgrade(replicas):
 
 
 def run(replicas):
-    assert replicas[0].ask("init") == "ok"
+    assert replicas[0].administer("init", "--timeout", "180") == "ok"
     writers = [threading.Thread(target=it.write_until_done, daemon=True) for it in replicas]
     for writer in writers:
         writer.start()
@@ -163,7 +180,7 @@ def run(replicas):
     for writer in writers:
         writer.join()
     # A backup makes the replica commit everything to its database.
-    assert [it.ask(f"backup {it.home}.backup") for it in replicas] == ["ok"] * 3
+    assert [it.administer("backup", f"{it.home}.backup") for it in replicas] == ["ok"] * 3
     for replica in replicas:
         replica.process.stdin.close()
         assert replica.process.wait() == 0

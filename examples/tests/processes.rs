@@ -2,9 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod operator;
+
+use quorate::admin::Request;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 struct Processes {
@@ -29,15 +32,12 @@ impl Processes {
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let [.., high, low] = std::process::id().to_be_bytes();
         let host = format!("127.{high}.{low}.{number}");
-        let start = |node: u16| {
-            let arguments = [&node.to_string(), &host, directory.path().to_str().unwrap()];
-            Command::new(binary)
-                .args(arguments)
-                .args((node == 3).then_some("init"))
-                .spawn()
-                .unwrap()
-        };
-        Self { children: (1..=3).map(start).collect(), host, _directory: directory }
+        let start =
+            |node| operator::replica(binary, directory.path(), &host, node).spawn().unwrap();
+        let processes =
+            Self { children: (1..=3).map(start).collect(), host, _directory: directory };
+        operator::request(&processes.host, 1, &Request::Init { skip_grace: true });
+        processes
     }
 
     /// Retries a request until the process and its cluster are available, and returns the reply.

@@ -7,11 +7,15 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod operator;
+
+use quorate::admin::{Reply, Request};
+use quorate::members::{Address, MemberChange};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command};
+use std::process::Child;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -68,14 +72,15 @@ impl Cluster {
         let host = format!("127.{high}.{low}.{number}");
         let mut cluster = Self { host, children: Vec::new(), directory };
         cluster.children = (1..=3).map(|node| cluster.spawn(node)).collect();
-        cluster.until(1, "POST /init", "");
+        operator::request(&cluster.host, 1, &Request::Init { skip_grace: true });
         cluster.until(1, "POST /execute", "CREATE TABLE IF NOT EXISTS rows (number, text)");
         cluster
     }
 
     fn spawn(&self, node: u16) -> Child {
-        let arguments = [&node.to_string(), &self.host, self.directory.path().to_str().unwrap()];
-        let child = Command::new(env!("CARGO_BIN_EXE_sqlite")).args(arguments).spawn().unwrap();
+        let binary = env!("CARGO_BIN_EXE_sqlite");
+        let mut command = operator::replica(binary, self.directory.path(), &self.host, node);
+        let child = command.spawn().unwrap();
         if let Ok(parent) = std::env::var("QUORATE_CGROUP") {
             let group = format!("{parent}/{node}");
             fs::create_dir_all(&group).unwrap();
@@ -183,7 +188,8 @@ fn long_kills_under_load_lose_no_row_and_double_none() {
 
         let start = Instant::now();
         cluster.children.push(cluster.spawn(4));
-        assert_eq!(cluster.until(2, "POST /members/4", &format!("{host}:7004")), "4 voters\n");
+        let new = Address { node: 4.into(), peer: format!("{host}:7004"), client: String::new() };
+        operator::request(&host, 2, &Request::ChangeMember(MemberChange::Voter(new)));
         println!("a new member votes after {:.1?}", start.elapsed());
         drop(end);
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
@@ -201,7 +207,11 @@ fn long_kills_under_load_lose_no_row_and_double_none() {
     assert_eq!(cluster.until(4, "POST /query", "SELECT count(*) > 0 FROM ballast"), "1\n");
 
     let start = Instant::now();
-    let statuses = || BTreeSet::from([1, 2, 3, 4].map(|it| cluster.until(it, "GET /status", "")));
+    let status = |node| match operator::request(&cluster.host, node, &Request::Status) {
+        Reply::Status(status) => (status.applied_slot, status.digest, status.votes),
+        other => panic!("{other:?}"),
+    };
+    let statuses = || BTreeSet::from([1, 2, 3, 4].map(status));
     while statuses().len() > 1 {
         assert!(start.elapsed() < Duration::from_secs(60), "{:?}", statuses());
     }

@@ -59,9 +59,11 @@ class Cluster(Processes):
 
     def __init__(self, program, size=3, links=False):
         super().__init__(tempfile.mkdtemp(prefix="quorate-etcd-"))
+        (self.directory / "admin.secret").write_text(os.urandom(16).hex())
         self.program, self.nodes = program, range(1, size + 1)
         self.peers = {node: next(PORTS) for node in self.nodes}
         self.clients = {node: f"127.0.0.1:{next(PORTS)}" for node in self.nodes}
+        self.admins = {node: f"127.0.0.1:{next(PORTS)}" for node in self.nodes}
         pairs = itertools.permutations(self.nodes, 2) if links else []
         self.links = {(one, other): Link(self.peers[other]) for one, other in pairs}
 
@@ -69,7 +71,10 @@ class Cluster(Processes):
         with contextlib.ExitStack() as stack:
             stack.push(self)
             for node in self.nodes:
-                self.start(node, init=node == 1)
+                self.start(node)
+            if self.program != "etcd":
+                init = [os.environ["QUORATE"], "init", "--config", self.directory / "1.toml"]
+                subprocess.run(init, check=True, stdout=subprocess.DEVNULL)
             self.leader()
             stack.pop_all()
         return self
@@ -88,7 +93,7 @@ class Cluster(Processes):
     def url(self, node):
         return f"http://{self.clients[node]}"
 
-    def start(self, node, init=False):
+    def start(self, node):
         peers = {it: self.peer(it, node) for it in self.nodes}
         if self.program == "etcd":
             arguments = [
@@ -101,13 +106,14 @@ class Cluster(Processes):
                 "--initial-cluster=" + ",".join(f"m{it}=http://{peers[it]}" for it in peers),
             ]
         else:
-            arguments = [
-                str(node),
-                f"--directory={self.directory}",
-                "--peers=" + ",".join(peers.values()),
-                "--clients=" + ",".join(self.clients.values()),
-                *(["--init"] if init else []),
-            ]
+            config = self.directory / f"{node}.toml"
+            lines = [f"replica = {{ node = {node}, directory = '{node}' }}"]
+            lines += ["admin.secret_file = 'admin.secret'"]
+            for it, peer in peers.items():
+                lines += ["[[member]]", f"node = {it}", f"peer = '{peer}'"]
+                lines += [f"admin = '{self.admins[it]}'"]
+            config.write_text("\n".join(lines))
+            arguments = [config, "--clients=" + ",".join(self.clients.values())]
         self.spawn(node, self.program, *arguments)
 
     def isolate(self, node, seconds):
