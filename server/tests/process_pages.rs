@@ -20,8 +20,9 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Tools that are not available here. `soft-roce/tests/machines/tutorial.rs` runs the RDMA
 /// tutorial's commands instead.
-const MISSING: [&str; 11] = [
+const MISSING: [&str; 12] = [
     "helm ",
+    "quorate-benches-commit",
     "deploy/publish-crates",
     "etcdctl",
     "bench 10.0.0.1 ",
@@ -58,6 +59,9 @@ const RUST: [&str; 7] = [
 /// The pages that need a build of the C library. `.ci/c-api` runs the examples of the first two,
 /// and `.ci/soft-roce-tutorial` follows the third.
 const C: [&str; 3] = ["docs/start/c.md", "docs/library/rocksdb.md", "docs/library/testing-rdma.md"];
+
+/// The pages with fragments of code that are too short to compile.
+const FRAGMENTS: [&str; 2] = ["docs/operating/backup.md", "docs/operating/monitoring.md"];
 
 struct Block {
     /// The page and the line.
@@ -143,6 +147,7 @@ fn steps(blocks: &[Block]) -> String {
             ),
             // `.ci/c-api` compiles it.
             "cpp" if place.starts_with(SERVICE) => {}
+            "rust,ignore" | "cpp" if FRAGMENTS.iter().any(|page| place.starts_with(page)) => {}
             // An excerpt from the RocksDB example.
             "cpp" if place.starts_with("docs/operating/upgrade.md") => {}
             "rust" | "rust,no_run" => assert!(
