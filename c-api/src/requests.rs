@@ -235,10 +235,10 @@ pub extern "C" fn quorate_remove_member(queue: Option<&Queue>, id: u16, user_dat
 }
 
 /// Checks whether this replica can be stopped without losing the quorum. It succeeds once every
-/// other voter has applied a new write, is connected to all voters, and has no problem that is worse
-/// than a warning. Otherwise it fails at the timeout with QUORATE_QUORUM_AT_RISK, or with
-/// QUORATE_REPLICA_FAILED if this replica would not survive a restart. Call it before each step of a
-/// rolling restart. It doesn't lock anything, so stop only one replica at a time. It always fails
+/// other voter has applied a new write, is connected to all voters, and has no problem that is
+/// worse than a warning. Otherwise it fails at the timeout with QUORATE_QUORUM_AT_RISK, or with
+/// QUORATE_REPLICA_FAILED if this replica would not survive a restart. Call it before each step of
+/// a rolling restart. It doesn't lock anything, so stop only one replica at a time. It always fails
 /// for a voter in a cluster with one or two voters, and always succeeds for a learner.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_safe_to_stop(queue: Option<&Queue>, user_data: u64) -> Code {

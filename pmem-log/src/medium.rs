@@ -93,8 +93,8 @@ pub trait Medium: Send + Sync + Debug {
         None
     }
 
-    /// Whether the next process would find this directory at its path, and these areas in it. Writes
-    /// to a deleted file still succeed, so nothing else reveals that they would be lost.
+    /// Whether the next process would find this directory at its path, and these areas in it.
+    /// Writes to a deleted file still succeed, so nothing else reveals that they would be lost.
     ///
     /// # Errors
     /// If a system call fails for another reason than a missing file.

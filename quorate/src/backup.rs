@@ -4,7 +4,8 @@
 //! work on the resulting file and don't need a running replica.
 
 use crate::{ApplicationIdentity, Builder, StartError, random};
-use quorate_pmem_log::{BlockStream, CheckpointId, LogOptions};
+pub use quorate_pmem_log::CheckpointId;
+use quorate_pmem_log::{BlockStream, LogOptions};
 use quorate_replica::{AnyStateMachine, CheckpointView};
 pub use quorate_replica::{BackupError, CheckpointTaken, RestoreError, RestoredBackup};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
@@ -115,7 +116,6 @@ pub fn check_replacement(path: &Path, new: impl Read) -> io::Result<()> {
 ///
 /// # Errors
 /// See [`check_replacement`].
-#[doc(hidden)]
 pub fn check_replacement_with(
     path: &Path,
     mut new: impl Read,

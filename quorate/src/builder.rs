@@ -225,7 +225,7 @@ impl Replica {
     /// Stops the replica like [`Replica::stop`], but without blocking the calling thread. The
     /// replica stops even if you drop the future.
     pub fn shutdown(self) -> impl Future<Output = ()> + Send {
-        let (ended, pending) = Pending::channel();
+        let (ended, pending) = quorate_replica::Responder::channel();
         let cpus = self.cpus;
         let stop = move || {
             self.stop();
@@ -696,7 +696,7 @@ impl Builder {
         if let Some(eligibility) = &self.leader_eligible {
             options.internal.leader_eligible = eligibility.clone();
         }
-        options.check_identity()?;
+        options.internal.check_identity()?;
         options.check()?;
         Ok(options)
     }

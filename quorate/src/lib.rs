@@ -171,7 +171,6 @@ mod monitoring;
 mod remote;
 pub mod replay;
 #[cfg(feature = "tcp")]
-#[doc(hidden)]
 pub mod sockets;
 mod start_error;
 #[cfg(feature = "tcp")]

@@ -3,7 +3,7 @@
 use quorate::front_end::{FrontEnd, LocalClient, Reply};
 use quorate::options::StorageBackend;
 use quorate::status::Problem;
-use quorate::{Builder, Failure, Pending, Reason, Replica};
+use quorate::{Builder, Failure, Reason, Replica};
 use quorate_rig::{TIMEOUT, loopback_addresses, machines::Counter, until};
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -308,7 +308,7 @@ fn spin_wait_returns_the_outcome_before_and_after_its_limit() {
     assert_eq!(replica.handle().propose(b"add").spin_wait(Duration::ZERO).unwrap(), "1");
     assert_eq!(replica.handle().propose(b"add").spin_wait(TIMEOUT).unwrap(), "2");
 
-    let (responder, pending) = Pending::channel();
+    let (responder, pending) = quorate_replica::Responder::channel();
     drop(responder);
     assert_eq!(pending.spin_wait(TIMEOUT), Err(Failure::Unknown(Reason::Stopped)));
 }

@@ -56,6 +56,7 @@ pub use client::notification::Notification;
 pub use client::operations::Initialized;
 pub use client::outcome::{Committed, Failure, GroupOutcome, LogEvent, Reason};
 pub use client::pending::{Pending, PendingReplies, Responder, WaitingWork};
+pub use client::port::PortRequests;
 pub use client::quota::REQUEST_BYTES_MAX;
 pub use client::subscription::Subscription;
 pub use client::view::View;

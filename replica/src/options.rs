@@ -238,6 +238,25 @@ pub struct Internals {
 }
 
 impl Internals {
+    /// Checks that this replica is in its own member list.
+    ///
+    /// # Errors
+    /// Fails if it is not, or if its ID is 0.
+    pub fn check_identity(&self) -> Result<(), OptionError> {
+        let Self { node, contacts, .. } = self;
+        if *node == NodeId(0) {
+            return Err(OptionError::new("members", "0 is not a valid replica ID; IDs start at 1"));
+        }
+        if !contacts.contains(node) {
+            let message =
+                format!("replica {node} is not in the member list; add it, or correct its ID");
+            return Err(OptionError::new("members", message));
+        }
+        Ok(())
+    }
+}
+
+impl Internals {
     /// How long a peer may work on a snapshot without visible progress before it counts as hung. A
     /// callback reports nothing until it returns, so only time can tell a slow one from a hung one.
     pub(crate) fn hang_timeout(&self) -> Nanos {
@@ -553,21 +572,6 @@ impl NodeOptions {
             if is_zero {
                 return Err(OptionError::new(name, format!("{name} must be greater than 0")));
             }
-        }
-        Ok(())
-    }
-
-    /// Checks that this replica is in its own member list.
-    #[doc(hidden)]
-    pub fn check_identity(&self) -> Result<(), OptionError> {
-        let Internals { node, contacts, .. } = &self.internal;
-        if *node == NodeId(0) {
-            return Err(OptionError::new("members", "0 is not a valid replica ID; IDs start at 1"));
-        }
-        if !contacts.contains(node) {
-            let message =
-                format!("replica {node} is not in the member list; add it, or correct its ID");
-            return Err(OptionError::new("members", message));
         }
         Ok(())
     }

@@ -3,13 +3,13 @@
 
 use anyhow::{Result, bail};
 use quorate::backup;
+use quorate::backup::CheckpointId;
 use quorate::{ApplicationIdentity, Slot};
 use quorate_cli::arguments::{BackupArgs, RdbReader};
 use quorate_cli::backup::{Format, Summary, Verbatim};
 use quorate_cli::backup_file::{Output, Tee};
 use quorate_cli::point_in_time::now_ms;
 use quorate_machine::KvMachine;
-use quorate_pmem_log::CheckpointId;
 use quorate_store::{CheckpointError, Limits, Store, rdb};
 use std::fs::File;
 use std::io::{self, Read};

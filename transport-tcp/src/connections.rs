@@ -109,8 +109,7 @@ impl Port {
 
     /// Returns the buffers that a connection starts with. Peers keep the kernel's defaults, because
     /// there are few of them and a handshake is too short to make the buffers grow.
-    #[must_use]
-    pub const fn buffers(self) -> Option<BufferSizes> {
+    const fn buffers(self) -> Option<BufferSizes> {
         match self {
             Self::Clients | Self::Monitoring => Some(BufferSizes::INITIAL),
             Self::Sentinel => Some(BufferSizes { receive: 16 << 10, send: 16 << 10 }),

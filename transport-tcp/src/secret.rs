@@ -93,7 +93,6 @@ impl Secret {
     /// Computes a MAC over `message`, for other protocols that use the same secret. The result is
     /// never valid in the handshake between replicas.
     #[must_use]
-    #[doc(hidden)]
     pub fn sign(&self, message: &[u8]) -> [u8; 32] {
         begin(&self.keys[0], OTHER_PROTOCOL).chain_update(message).finalize().into_bytes().into()
     }
@@ -101,7 +100,6 @@ impl Secret {
     /// Verifies a MAC from [`Secret::sign`], and returns whichever of the accepted secrets produced
     /// it. Rejecting a wrong MAC takes constant time.
     #[must_use]
-    #[doc(hidden)]
     pub fn signer(&self, message: &[u8], code: &[u8]) -> Option<Self> {
         let verifies = |key: &&Vec<u8>| {
             begin(key, OTHER_PROTOCOL).chain_update(message).verify_slice(code).is_ok()

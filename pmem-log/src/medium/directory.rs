@@ -81,8 +81,8 @@ impl Directory {
         rustix::fs::fstatvfs(&self.handle).ok().filter(|space| space.f_blocks > 0).map(free)
     }
 
-    /// Only looks up cached names. Listing the directory would need a descriptor, and could wait for
-    /// a thread that is changing it.
+    /// Only looks up cached names. Listing the directory would need a descriptor, and could wait
+    /// for a thread that is changing it.
     pub(super) fn is_in_place(&self, names: &[&str]) -> io::Result<bool> {
         let check = || {
             let (own, found) = (self.handle.metadata()?, fs::metadata(&self.path)?);

@@ -148,7 +148,8 @@ impl Cluster {
             let Some(discovered) = discovered.filter(|found| !found.is_empty()) else {
                 return polls;
             };
-            // If DNS is slow, these polls will be too, so allow the time that the earlier ones took.
+            // If DNS is slow, these polls will be too, so allow the time that the earlier ones
+            // took.
             let deadline = Instant::now() + started.elapsed() + STRAGGLER_TIMEOUT;
             polls.extend(self.poll_until(&discovered, Some(deadline)));
         }
@@ -166,9 +167,9 @@ impl Cluster {
 
     /// Fetches the status of all replicas concurrently, and gives up on them at `deadline`.
     ///
-    /// Without a deadline, this waits for the first successful reply, and then gives the other replicas
-    /// [`STRAGGLER_TIMEOUT`] more. A fixed timeout would fail on every replica if DNS is slow, and
-    /// having no timeout would let one hung DNS lookup block the command.
+    /// Without a deadline, this waits for the first successful reply, and then gives the other
+    /// replicas [`STRAGGLER_TIMEOUT`] more. A fixed timeout would fail on every replica if DNS is
+    /// slow, and having no timeout would let one hung DNS lookup block the command.
     fn poll_until(&self, addresses: &[String], mut deadline: Option<Instant>) -> Vec<Poll> {
         let (sender, results) = mpsc::channel();
         let mut polls = Vec::new();

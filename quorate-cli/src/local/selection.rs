@@ -49,8 +49,9 @@ impl Selection {
             return Ok(());
         }
 
-        // A member that was added by hand may keep its data anywhere. We can still rule out a replica
-        // of another local cluster, and one that has both the ID and the port of an original member.
+        // A member that was added by hand may keep its data anywhere. We can still rule out a
+        // replica of another local cluster, and one that has both the ID and the port of an
+        // original member.
         let mut original_members = (1..).zip(addresses);
         if found.join(Manifest::FILE_NAME).exists()
             || original_members.any(|(node, original)| node == status.node.0 && original == address)

@@ -59,7 +59,8 @@ impl AdminAddresses {
 mod tests {
     use super::*;
 
-    /// The guess for a member, and whether an operator is told. `listed` has peer and admin addresses.
+    /// The guess for a member, and whether an operator is told. `listed` has peer and admin
+    /// addresses.
     fn find(listed: &[(&str, &str)], node: u16, peer: &str) -> Option<(String, bool)> {
         let listed = (1..).zip(listed).map(|(node, (peer, admin))| Listed {
             node: NodeId(node),

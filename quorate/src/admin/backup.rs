@@ -65,8 +65,9 @@ impl Backup {
 }
 
 async fn send(replica: Handle, parts: &PartSender) -> Result<(), String> {
-    // A backup's date comes from its last slot, which may be days old in an idle cluster. This check
-    // commits an empty write. We ignore its verdict, because backups must also work on a full disk.
+    // A backup's date comes from its last slot, which may be days old in an idle cluster. This
+    // check commits an empty write. We ignore its verdict, because backups must also work on a full
+    // disk.
     let _ = replica.readiness().await;
 
     let (done, mut outcome) = oneshot::channel();

@@ -36,8 +36,8 @@ use crate::members::MemberChange;
 use crate::status::Report;
 use serde::{Deserialize, Serialize};
 
-/// An operator's request. Any replica's admin port takes any request, and passes it to the leader if
-/// necessary.
+/// An operator's request. Any replica's admin port takes any request, and passes it to the leader
+/// if necessary.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -129,8 +129,8 @@ pub enum Error {
     /// A checkpoint, a rebuild or a time reset has outlasted the timeout, and is continuing.
     #[error("{0}")]
     InProgress(String),
-    /// Only this other replica, the leader, can carry out a `Transfer` or a `ResetTime`. An admin port
-    /// passes the request on instead, if it knows the leader's admin address.
+    /// Only this other replica, the leader, can carry out a `Transfer` or a `ResetTime`. An admin
+    /// port passes the request on instead, if it knows the leader's admin address.
     #[error("this replica is not the leader. Send the command to replica {0}")]
     NotLeader(NodeId),
 }

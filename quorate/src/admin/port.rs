@@ -152,7 +152,8 @@ struct Shared {
 
 impl Shared {
     async fn perform(&self, envelope: Envelope) -> Result<Reply, Error> {
-        // Clusters on the same host may share a secret, and the sender may have guessed our address.
+        // Clusters on the same host may share a secret, and the sender may have guessed our
+        // address.
         if envelope.relayed_in.is_some_and(|it| Some(it) != self.replica.status().cluster) {
             let reason = "the leader's admin address belongs to a replica of another cluster";
             return Err(Error::Rejected(reason.into()));

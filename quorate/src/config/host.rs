@@ -3,12 +3,13 @@
 use super::{Config, ConfigError};
 use crate::HostPort;
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 
 impl Config {
     /// Checks that the addresses to listen on resolve, belong to one host and don't clash, and that
-    /// the CPU and the directory can exist. `own` has the application's addresses, each with its key.
+    /// the CPU and the directory can exist. `own` has the application's addresses, each with its
+    /// key.
     pub(super) fn check_host(&self, own: &[(&str, HostPort)]) -> Result<(), ConfigError> {
         let metrics = self.metrics.listen.as_ref().map(|address| ("metrics.listen", address));
         let ours: [Option<(&str, &HostPort)>; _] =
@@ -64,7 +65,7 @@ impl Config {
 fn is_foreign(mut address: SocketAddr) -> bool {
     address.set_port(0);
     !address.ip().is_unspecified()
-        && TcpListener::bind(address).is_err_and(|it| it.kind() == ErrorKind::AddrNotAvailable)
+        && UdpSocket::bind(address).is_err_and(|it| it.kind() == ErrorKind::AddrNotAvailable)
 }
 
 /// Whether listening on one of the addresses prevents listening on the other.

@@ -18,7 +18,8 @@ pub struct ReplicaConfig {
     /// Replica ID, 1..=65535. It must match one of the members.
     #[serde(deserialize_with = "units::replica_id", skip_serializing_if = "is_default")]
     pub node: u16,
-    /// The name of your service. It tells the `quorate` command that the file is not for its server.
+    /// The name of your service. It tells the `quorate` command that the file is not for its
+    /// server.
     pub service: Option<String>,
     /// Directory of the log and the checkpoints. Reading a file fills in the default.
     pub directory: PathBuf,

@@ -12,8 +12,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 impl Builder {
-    /// Opens an HTTP port with the status page at `/`, the [metrics](Handle::metrics) at `/metrics`,
-    /// and the probes `/healthz`, `/ready` and `/ready/cluster`. This is not available for shards.
+    /// Opens an HTTP port with the status page at `/`, the [metrics](Handle::metrics) at
+    /// `/metrics`, and the probes `/healthz`, `/ready` and `/ready/cluster`. This is not available
+    /// for shards.
     ///
     /// The port is read-only and has no login. It shows the members' addresses and the replica's
     /// problems, but none of your data. If you pass port 0, [`Replica::monitoring_address`] returns

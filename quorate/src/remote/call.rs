@@ -1,6 +1,7 @@
 //! The replica's side of the client protocol, without any I/O. See [`Call`].
 
 use super::wire::{ClientMessage, Cluster, ReplicaMessage, StreamOffer, VERSIONS};
+use quorate_replica::PortRequests;
 use quorate_replica::{Failure, GroupOutcome, Handle, Pending};
 use std::pin::Pin;
 use std::task::{Context, Poll};

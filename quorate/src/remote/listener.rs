@@ -15,6 +15,7 @@ use super::wire::{
 use crate::sockets::{self, LoginFlag, PendingLogins};
 use bytes::BytesMut;
 use quorate_consensus::batch::take_item;
+use quorate_replica::PortRequests;
 use quorate_replica::{
     Failure, FrontEnd, GroupOutcome, Handle, Notification, Reason, Subscription,
 };

@@ -128,7 +128,7 @@ impl Request {
     pub fn new(content: &[u8], query: Option<Consistency>, deadline: Nanos) -> (Self, Pending) {
         let mut item = BytesMut::with_capacity(content.len() + 5);
         put_item(&mut item, content);
-        let (reply, pending) = Pending::channel();
+        let (reply, pending) = Responder::channel();
         (
             Self { item: item.freeze(), query, deadline, share: None, application: None, reply },
             pending,

@@ -87,7 +87,8 @@ impl LockoutDetector {
         *self.0.lock() = None;
     }
 
-    /// Returns a problem if clients are locked out or rejected at `now`. Call this every few seconds.
+    /// Returns a problem if clients are locked out or rejected at `now`. Call this every few
+    /// seconds.
     pub fn check(&self, served: impl FnOnce() -> u64, now: Instant) -> Option<Problem> {
         let mut current = self.0.lock();
         let run = current.as_mut()?;

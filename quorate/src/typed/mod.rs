@@ -620,7 +620,7 @@ impl<T: DeserializeOwned> TypedPending<T> {
     }
 
     fn rejected(reason: Reason) -> Self {
-        let (responder, pending) = Pending::channel();
+        let (responder, pending) = quorate_replica::Responder::channel();
         responder.send(Err(Failure::Rejected(reason)));
         Self { pending, reply: PhantomData }
     }

@@ -272,7 +272,6 @@ impl CheckpointSteps {
     }
 
     /// The callback that the next [`CheckpointSteps::step`] will call, for the simulator.
-    #[doc(hidden)]
     #[must_use]
     pub fn next_callback(&self) -> Option<Callback> {
         self.worker.lock().next_callback()

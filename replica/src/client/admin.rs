@@ -4,6 +4,7 @@ use crate::client::handle::Handle;
 use crate::client::operations::{Init, Initialized, Operation};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::Pending;
+use crate::client::port::PortRequests;
 use crate::options::COMMAND_BYTES_LIMIT;
 use crate::status::CheckpointTaken;
 use bytes::{Buf, Bytes};
@@ -42,8 +43,8 @@ impl Handle {
     ///
     /// There is no default timeout. The call waits for the cluster to be created, for a quorum, and
     /// for a restore of any size, unless you set a limit with [`Handle::with_timeout`]. It fails if
-    /// the replica stops, was removed or has diverged, if its log or state machine has failed, or if
-    /// its data directory was deleted.
+    /// the replica stops, was removed or has diverged, if its log or state machine has failed, or
+    /// if its data directory was deleted.
     #[must_use]
     pub fn ready(&self) -> Pending<()> {
         let patient = if self.terms.is_explicit { self } else { &self.with_timeout(Duration::MAX) };
@@ -98,8 +99,8 @@ impl Handle {
     /// first catches up as a learner. Resolves to the new configuration once that is the only one
     /// in force. To attach application data to the member, use [`Handle::change_member`].
     ///
-    /// The change is rejected with [`Reason::InvalidAddress`] if the transport cannot use `address`,
-    /// and with [`Reason::AddressTaken`] if another member has it.
+    /// The change is rejected with [`Reason::InvalidAddress`] if the transport cannot use
+    /// `address`, and with [`Reason::AddressTaken`] if another member has it.
     ///
     /// The call keeps waiting as long as the new replica is connected and catching up. If anything
     /// else blocks the change, it fails after twice the request timeout with [`Failure::Unknown`]

@@ -4,7 +4,7 @@ use crate::client::batches::{JOINING_BYTES_MAX, SharedBatches};
 use crate::client::commands::{Commands, LENGTH_BYTES_MAX, item_bytes};
 use crate::client::consistency::Consistency;
 use crate::client::operations::Operation;
-use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
+use crate::client::outcome::{Committed, Failure, Reason};
 use crate::client::pending::{Pending, PendingReplies, ReplySender};
 use crate::client::request::{BatchKey, Body, Queries, Request, Terms};
 use crate::client::shared::Shared;
@@ -206,17 +206,6 @@ impl Handle {
         Pending::batched(self.shared.propose(length, |batches| batches.push(key, count, commands)))
     }
 
-    /// Proposes one complete command group (a header and its commands, see [`batch`]). This is for
-    /// clients that assign their own sequence numbers, so that they can continue their session on
-    /// another replica. Such sessions are opened and closed by commands to the control session.
-    ///
-    /// Resolves when this replica has applied the group. A retry returns the original outcome.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn propose_group(&self, group: Bytes) -> Pending<GroupOutcome> {
-        self.submit(|reply| Body::Group { bytes: group, reply })
-    }
-
     /// Runs one read-only query with the given consistency, and resolves to its reply.
     #[must_use]
     pub fn query(&self, query: &[u8], consistency: Consistency) -> Pending {
@@ -272,18 +261,10 @@ impl Handle {
         self.operate(|reply| Operation::Checkpoint { reply })
     }
 
-    /// Reads up to 1 MiB of encoded blocks from the checkpoint at `slot`, starting at block number
-    /// `first`. The result is empty after the last block. Together, the blocks form a backup, which
-    /// [`crate::restore`] can turn into a new cluster.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn checkpoint_blocks(&self, slot: Slot, first: u64) -> Pending {
-        self.operate(|reply| Operation::Blocks { slot, first, reply })
-    }
-
-    /// Replaces the state of a [diverged](crate::Status::diverged) replica with a peer's checkpoint.
-    /// Resolves when the rebuild has started. It is complete when the status no longer reports the
-    /// divergence. Fails with [`crate::Reason::NotDiverged`] or [`crate::Reason::NoCheckpoints`].
+    /// Replaces the state of a [diverged](crate::Status::diverged) replica with a peer's
+    /// checkpoint. Resolves when the rebuild has started. It is complete when the status no longer
+    /// reports the divergence. Fails with [`crate::Reason::NotDiverged`] or
+    /// [`crate::Reason::NoCheckpoints`].
     #[must_use]
     pub fn rebuild(&self) -> Pending<()> {
         self.operate(|reply| Operation::Rebuild { reply })
@@ -363,28 +344,6 @@ impl Handle {
     #[must_use]
     pub fn availability(&self) -> Availability {
         Availability::ALL[usize::from(self.shared.availability.load(Ordering::Acquire))]
-    }
-
-    /// The timestamp that a batch would have received in this replica's last event loop iteration.
-    /// Clients that assign their own sequence numbers derive their deadlines from it.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn stamp_ms(&self) -> u64 {
-        self.shared.stamp_ms.load(Ordering::Relaxed)
-    }
-
-    /// The encoded [`crate::ApplicationIdentity`], for a client's handshake.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn application(&self) -> Bytes {
-        self.shared.application.clone()
-    }
-
-    /// Whether the state machine is running a query right now.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn is_querying(&self) -> bool {
-        self.shared.is_querying.load(Ordering::Relaxed)
     }
 
     /// The current leader, if this replica knows one. Cheaper than [`Handle::status`].

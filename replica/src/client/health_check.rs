@@ -75,8 +75,8 @@ impl Check {
 }
 
 impl Handle {
-    /// Checks this replica and its cluster, and resolves to a [`Report`] with a [`Verdict`]. This is
-    /// what `/ready/cluster` and `quorate status` show.
+    /// Checks this replica and its cluster, and resolves to a [`Report`] with a [`Verdict`]. This
+    /// is what `/ready/cluster` and `quorate status` show.
     ///
     /// If there is no recent write, the replica commits an empty one. The answer comes within
     /// [`EVIDENCE_TIMEOUT`], even if the replica hangs or has stopped.

@@ -22,6 +22,7 @@ pub(crate) mod notification;
 pub(crate) mod operations;
 pub(crate) mod outcome;
 pub(crate) mod pending;
+pub(crate) mod port;
 pub(crate) mod quota;
 pub(crate) mod request;
 pub(crate) mod shared;

@@ -31,7 +31,6 @@ pub struct Pending<T = Bytes> {
 
 /// Work that produces an outcome, and that a waiting thread can take over from the thread that
 /// normally does it.
-#[doc(hidden)]
 pub trait WaitingWork: std::fmt::Debug + Send + Sync {
     /// Does some of the work. Returns false if the other thread has taken it back.
     fn advance(&self) -> bool;
@@ -54,6 +53,13 @@ enum PendingState<T> {
 pub struct Responder(ReplySender);
 
 impl Responder {
+    /// Creates a pending reply to a single command or query, and its sender.
+    #[must_use]
+    pub fn channel() -> (Self, Pending) {
+        let (reply, receiver) = oneshot::channel();
+        (Self(reply), Pending::receiving(receiver).single())
+    }
+
     /// Sends the outcome: one item per command.
     pub fn send(self, outcome: Result<Bytes, Failure>) {
         let _ = self.0.send(outcome);
@@ -67,14 +73,6 @@ impl Responder {
 }
 
 impl Pending {
-    /// Creates a pending reply to a single command or query, and its sender.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn channel() -> (Responder, Self) {
-        let (reply, receiver) = oneshot::channel();
-        (Responder(reply), Self::receiving(receiver).single())
-    }
-
     /// Lets [`Pending::wait`] do `work` before it blocks.
     #[must_use]
     #[doc(hidden)]

@@ -58,7 +58,6 @@ pub enum Target {
 }
 
 /// The earliest state that a replay of a directory can reach.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HistoryStart {
     /// Its slot; 0 for the empty state.

@@ -1,9 +1,9 @@
 //! Restores a backup, so that one cluster's state becomes the initial state of a new cluster.
 //!
-//! A backup consists of the blocks of one checkpoint (see [`crate::Handle::checkpoint_blocks`]).
-//! The new cluster inherits the state machine, the sessions and replicated time. It gets a new
-//! cluster ID, new members and new storage incarnations (disk IDs), so the old and the new cluster
-//! cannot talk to each other.
+//! A backup consists of the blocks of one checkpoint (see
+//! [`crate::PortRequests::checkpoint_blocks`]). The new cluster inherits the state machine, the
+//! sessions and replicated time. It gets a new cluster ID, new members and new storage incarnations
+//! (disk IDs), so the old and the new cluster cannot talk to each other.
 //!
 //! A restored directory does not belong to any cluster yet. `Handle::init` creates the cluster, and
 //! needs all of its members for that (rule N8). You can therefore restore the backup on one member
@@ -93,7 +93,6 @@ pub fn restore(
 ///
 /// # Errors
 /// See [`RestoreError`].
-#[doc(hidden)]
 pub fn restore_into(
     backup: impl Read,
     members: impl Iterator<Item = Result<NewLog, OpenError>>,

@@ -1,7 +1,6 @@
 //! Names the application's code that a piece of work runs, so that the simulator can make it slow.
 
 /// A call into the state machine, or a group of similar calls.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Callback {
     /// `apply`, `resolve` and the other calls for one batch.

@@ -345,7 +345,8 @@ impl StateMachine for Box<dyn StateMachine> {
 ///     fn methods(&self) -> &dyn StateMachine { &self.0 }
 ///     fn methods_mut(&mut self) -> &mut dyn StateMachine { &mut self.0 }
 ///
-///     fn apply_metered(&mut self, at: &Context, command: &[u8], reply: &mut BytesMut) -> Duration {
+///     fn apply_metered(&mut self, at: &Context, command: &[u8], reply: &mut BytesMut) -> Duration
+///     {
 ///         self.0.apply(at, command, reply);
 ///         Duration::from_micros(command.len() as u64)
 ///     }

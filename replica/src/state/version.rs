@@ -24,7 +24,10 @@ pub struct UnsupportedVersion {
 }
 
 impl UnsupportedVersion {
-    #[doc(hidden)]
+    /// Checks that a binary with the `supported` versions can use data of the version `needed`.
+    ///
+    /// # Errors
+    /// Fails if it cannot.
     pub fn check(needed: u32, supported: Versions) -> Result<(), Self> {
         if supported.contains(needed) { Ok(()) } else { Err(Self { needed, supported }) }
     }

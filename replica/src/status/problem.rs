@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 /// Something that is wrong with a replica, or with the service that it is a part of.
 ///
 /// Match on the variant in code. The message is a single line for people that says what is wrong
-/// and how to fix it, and its wording may change. Messages describe the remedy in general terms, and
-/// [`Problem::hint`] names the command for it.
+/// and how to fix it, and its wording may change. Messages describe the remedy in general terms,
+/// and [`Problem::hint`] names the command for it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]

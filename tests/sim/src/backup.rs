@@ -5,6 +5,7 @@ use crate::shape::MS;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::Slot;
 use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
+use quorate_replica::PortRequests;
 use quorate_replica::{CheckpointTaken, Failure, Handle, Pending};
 use std::io;
 use std::pin::Pin;

@@ -18,7 +18,7 @@ pub(crate) struct Proposal {
 impl Proposal {
     /// A proposal of `count` commands, and the reply that `Handle::propose_items` would return.
     pub(crate) fn new(count: u32, items: Bytes) -> (Self, Pending) {
-        let (responder, pending) = Pending::channel();
+        let (responder, pending) = Responder::channel();
         (Self { count, items, responder }, pending)
     }
 }

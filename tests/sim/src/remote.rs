@@ -19,6 +19,7 @@ use quorate::client_protocol::{
 };
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::{CONTROL_SESSION, SessionCommand, take_group};
+use quorate_replica::PortRequests;
 use quorate_replica::{Consistency, Failure, GroupOutcome, Handle, Pending, Reason};
 use std::collections::VecDeque;
 use std::pin::Pin;

@@ -35,6 +35,7 @@ use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, Buggify, RoleName, Slot};
 use quorate_pmem_log::StorageBackend;
+use quorate_replica::PortRequests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 

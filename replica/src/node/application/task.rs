@@ -125,7 +125,6 @@ impl Task {
     }
 
     /// The callback that dominated [`Task::run`], for the simulator.
-    #[doc(hidden)]
     #[must_use]
     pub fn callback(&self) -> Option<Callback> {
         match self.work {

@@ -66,7 +66,7 @@ impl Parts {
         recovered: Recovered,
         mut machine: Box<dyn AnyStateMachine>,
     ) -> Result<Self, NodeError> {
-        options.check_identity()?;
+        options.internal.check_identity()?;
         options.check_usable()?;
         options.check_log(log.durability())?;
         if options.dedicated_core.is_some() {

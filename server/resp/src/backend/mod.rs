@@ -80,8 +80,9 @@ pub trait Backend:
     /// sent so far reflects this slot or an earlier one.
     fn applied_slot(&self) -> u64;
 
-    /// Whether [`Backend::size_limits`] and the limit in [`Introspection::memory`] reflect the cluster's
-    /// settings. After startup, this is false until the replica has caught up with a leader.
+    /// Whether [`Backend::size_limits`] and the limit in [`Introspection::memory`] reflect the
+    /// cluster's settings. After startup, this is false until the replica has caught up with a
+    /// leader.
     fn knows_settings(&self) -> bool {
         true
     }

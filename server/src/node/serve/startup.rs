@@ -16,7 +16,8 @@ use quorate_resp::{self as resp, EventLoop};
 use quorate_store::Limits;
 use std::sync::Arc;
 
-/// Checks what [`super::serve`] or a library service would build from `config`, without starting it.
+/// Checks what [`super::serve`] or a library service would build from `config`, without starting
+/// it.
 ///
 /// # Errors
 /// If a file or an address is unusable. The message gives the first one and says what to do.
