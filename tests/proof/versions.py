@@ -17,7 +17,7 @@ from z3 import And, Not, Or
 FIRST = ORDERS[Version].zero
 
 # Elements of each sort in the searches for a counterexample.
-SIZES = [dict(Node=2, Slot=3, Version=3, Group=1)]
+SIZES = [{"Node": 2, "Slot": 3, "Version": 3, "Group": 1}]
 
 
 def build(removed=(), tag=""):
@@ -189,35 +189,35 @@ def theorems(theorem):
 def invariants(invariants):
     @invariants("proposals")
     def log(y):
-        return dict(
-            active_grows=never_decreases(y),
-            configuration_lasts=And(y.configured_at() <= y.chosen(), every(lambda s, n: when(
+        return {
+            "active_grows": never_decreases(y),
+            "configuration_lasts": And(y.configured_at() <= y.chosen(), every(lambda s, n: when(
                 y.configured_at() <= s, s <= y.chosen(),
                 And(y.active(s) == y.active(y.chosen()),
                     y.is_member(s, n) == y.is_member(y.chosen(), n))))),
-            activation_had_rows=every(lambda s, t, n: when(
+            "activation_had_rows": every(lambda s, t, n: when(
                 follows(s, t), t <= y.chosen(), y.active(s) != y.active(t), y.is_member(s, n),
-                y.row(n, y.active(t)))))
+                y.row(n, y.active(t))))}
 
     @invariants()
     def proposals(y):
-        return dict(
-            row_is_true=every(lambda n, x: when(y.row(n, x), y.has_supported(n, x))),
-            proposal_is_newer=every(lambda k, x: when(
+        return {
+            "row_is_true": every(lambda n, x: when(y.row(n, x), y.has_supported(n, x))),
+            "proposal_is_newer": every(lambda k, x: when(
                 y.proposed(k, x), And(k <= y.chosen(), y.active(k) < x))),
-            proposal_had_rows=every(lambda k, x, n: when(
-                y.proposed(k, x), y.is_member(k, n), y.row(n, x))))
+            "proposal_had_rows": every(lambda k, x, n: when(
+                y.proposed(k, x), y.is_member(k, n), y.row(n, x)))}
 
     @invariants("log", "proposals")
     def nodes(y):
-        return dict(
-            applied_is_chosen=every(lambda n: y.applied(n) <= y.chosen()),
-            format_is_active=every(lambda n: y.format(n) <= y.active(y.chosen())),
-            format_is_readable=every(lambda n: when(y.runs(n), y.format(n) <= y.newest(n))),
-            checkpoint_has_its_version=every(lambda n: And(
+        return {
+            "applied_is_chosen": every(lambda n: y.applied(n) <= y.chosen()),
+            "format_is_active": every(lambda n: y.format(n) <= y.active(y.chosen())),
+            "format_is_readable": every(lambda n: when(y.runs(n), y.format(n) <= y.newest(n))),
+            "checkpoint_has_its_version": every(lambda n: And(
                 y.checkpoint(n) <= y.chosen(),
                 y.checkpoint_format(n) == y.active(y.checkpoint(n)))),
-            none_has_misread=every(lambda n: Not(y.has_misread(n))))
+            "none_has_misread": every(lambda n: Not(y.has_misread(n)))}
 
 
 def is_migrated(y):
@@ -237,8 +237,8 @@ def leaves_a_member_behind(y):
 # Runs from the initial state: what each shows, the rules that it lacks, its steps and its goal.
 RUNS = [
     ("an upgrade migrates a directory", [],
-     "start_release send_row start_release send_row propose_activation choose_activation apply "
-     "migrate",
+     ("start_release send_row start_release send_row propose_activation choose_activation apply "
+     "migrate"),
      is_migrated),
     ("a trial locks the old release out", ["V6 active"], "start_release migrate",
      is_migrated_early),

@@ -93,7 +93,7 @@ pub(crate) fn tcp_lost(lab: &Lab) -> Result<()> {
         }
         let request = quorate::admin::Request::Transfer { to: Some(follower.into()) };
         let leader = cluster.address(cluster.leader());
-        admin::Access::default().request(&leader, &request, std::time::Duration::from_secs(10))?;
+        admin::Access::default().request(&leader, &request, Duration::from_secs(10))?;
         assert_eq!(client.insist("GET without"), Reply::text("tcp"));
         ensure!(cluster.transports() == Some((6, 0)), "a channel was closed");
 
