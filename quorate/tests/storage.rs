@@ -711,10 +711,16 @@ fn the_log_is_followed_and_retained_within_its_limit() {
     assert_eq!(read_log(&handle, Slot(1)).unwrap(), read(&replicas[0]));
 
     fill(&replicas);
-    let Err(Failure::Rejected(Reason::Trimmed { first })) = read_log(&handle, Slot(1)) else {
-        panic!("the log is trimmed")
+    // Trimming may continue while we read.
+    let mut start = Slot(1);
+    let retained = loop {
+        match read_log(&handle, start) {
+            Err(Failure::Rejected(Reason::Trimmed { first })) if first > start => start = first,
+            outcome => break outcome.unwrap(),
+        }
     };
-    assert!(read_log(&handle, first).unwrap().len() >= 50);
+    assert!(start > Slot(1), "the log is trimmed");
+    assert!(retained.len() >= 50);
 }
 
 /// If set, the test below runs as replica 1's process. The value lists all three addresses.
