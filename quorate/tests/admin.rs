@@ -185,6 +185,21 @@ fn follower_passes_a_transfer_to_the_leader() {
 }
 
 #[test]
+fn follower_tries_each_secret_on_the_leader() {
+    let addresses = loopback_addresses(4);
+    let (members, ports) = addresses.split_at(2);
+    let replicas = [1u16, 2].map(|node| {
+        let secret = Secret::new(format!("only replica {node} has this")).or(OF_OPERATORS);
+        let builder = builder(node, members).member_admin(1, &ports[0]).member_admin(2, &ports[1]);
+        builder.admin(&ports[usize::from(node) - 1], secret).start(Counter::default()).unwrap()
+    });
+    init(&replicas);
+    until("the leader's reply", || {
+        ask(&replicas[1 - leader(&replicas)], &Request::ResetTime).is_ok()
+    });
+}
+
+#[test]
 fn follower_reports_the_refusal_of_the_leader() {
     let mut replicas = start(3);
     let leader = init(&replicas);

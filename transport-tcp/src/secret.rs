@@ -77,11 +77,16 @@ impl Secret {
     /// Returns a secret that accepts `other` as well.
     ///
     /// To rotate a secret without downtime, restart each replica with `old.or(new)`, and then
-    /// restart each one again with `new`. Clients only ever use their first secret.
+    /// restart each one again with `new`. A remote client only ever uses its first secret.
     #[must_use]
     pub fn or(mut self, other: impl Into<Self>) -> Self {
         self.keys.extend(other.into().keys);
         self
+    }
+
+    /// Returns each of the secrets that [`Secret::or`] has combined, in order.
+    pub fn alternatives(&self) -> impl Iterator<Item = Self> {
+        self.keys.iter().cloned().map(Self::new)
     }
 
     /// Returns `true` if `self` and `other` have a secret in common.

@@ -182,9 +182,19 @@ impl Shared {
 
         let envelope = Envelope { relayed_in: status.cluster, ..envelope };
         let call = async {
-            let stream = TcpStream::connect(&address).await?;
-            stream.set_nodelay(true)?;
-            protocol::send(Box::new(Socket(stream)), &self.secret, &envelope).await
+            let mut refusal = io::ErrorKind::PermissionDenied.into();
+            // During a rotation, the leader may have only one of our secrets.
+            for secret in self.secret.alternatives() {
+                let stream = TcpStream::connect(&address).await?;
+                stream.set_nodelay(true)?;
+                match protocol::send(Box::new(Socket(stream)), &secret, &envelope).await {
+                    Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                        refusal = error
+                    }
+                    outcome => return outcome,
+                }
+            }
+            Err(refusal)
         };
         let patience = envelope.timeout().saturating_add(RELAY_MARGIN);
         let outcome = timeout(patience, call).await.unwrap_or_else(|late| Err(late.into()));

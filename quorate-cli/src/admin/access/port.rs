@@ -14,8 +14,27 @@ pub(super) fn runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-/// The replica works on `request` for up to `timeout`, and we wait for up to `patience`.
+/// The replica works on `request` for up to `timeout`, and we wait for up to `patience`. During a
+/// rotation, it may have only one of our secrets, so we try each.
 pub(super) fn call(
+    runtime: &Runtime,
+    address: &str,
+    secret: &Secret,
+    request: &Request,
+    timeout: Duration,
+    patience: Duration,
+) -> Result<Result<Reply, Error>, AdminError> {
+    let mut refusal = String::new();
+    for secret in secret.alternatives() {
+        match call_once(runtime, address, &secret, request, timeout, patience) {
+            Err(AdminError::Secret(reason)) => refusal = reason,
+            outcome => return outcome,
+        }
+    }
+    Err(AdminError::Secret(refusal))
+}
+
+fn call_once(
     runtime: &Runtime,
     address: &str,
     secret: &Secret,
@@ -53,4 +72,26 @@ pub(super) fn backup(address: &str, secret: &Secret) -> Result<BackupParts, Admi
             .map_err(|error| io::Error::other(failed(error)))
     };
     Ok(Box::new(std::iter::from_fn(move || next().transpose())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate::options::StorageBackend;
+    use quorate_rig::machines::Counter;
+
+    #[test]
+    fn either_secret_opens_the_port() {
+        let (old, new) = ("the old admin secret", "the new admin secret");
+        let builder = quorate::Replica::builder(1).member(1, "127.0.0.1:0");
+        let builder = builder.storage_backend(StorageBackend::Memory).admin("127.0.0.1:0", old);
+        let replica = builder.start(Counter::default()).unwrap();
+        let (address, time) = (replica.admin_address().unwrap().to_string(), BACKUP_TIMEOUT);
+        let ask =
+            |secret| call(&runtime().unwrap(), &address, &secret, &Request::Status, time, time);
+
+        ask(Secret::new(new).or(old)).unwrap().unwrap();
+        ask(Secret::new(old).or(new)).unwrap().unwrap();
+        assert!(matches!(ask(Secret::new(new)), Err(AdminError::Secret(_))));
+    }
 }
