@@ -7,8 +7,8 @@ use std::path::Path;
 /// The largest file that [`read`] accepts.
 pub const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Reads a file in UTF-8, or in UTF-16 with a byte order mark. The result has no such mark, and its
-/// lines end with `\n` instead of `\r\n`.
+/// Reads a file in UTF-8, or in UTF-16 with a byte order mark. No line of the result starts with
+/// such a mark, even if `cat` has joined several files, and lines end with `\n` instead of `\r\n`.
 ///
 /// # Errors
 /// Fails if the file cannot be read, is not text, or is larger than [`FILE_BYTES_MAX`].
@@ -35,7 +35,23 @@ pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
         let message = "the file is not text in UTF-8, or in UTF-16 with a byte order mark";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
-    Ok(text.replace("\r\n", "\n"))
+    let lines = text.split_inclusive(['\n', '\r']).map(|line| line.trim_start_matches('\u{feff}'));
+    Ok(lines.collect::<String>().replace("\r\n", "\n"))
+}
+
+/// Like [`read`], for a format in which only ASCII counts. Comments may be in an encoding such as
+/// Latin-1, whose other letters become U+FFFD.
+pub(crate) fn read_ascii(path: &Path) -> io::Result<String> {
+    let bytes = read_bytes(path)?;
+    decode(&bytes).or_else(|error| match bytes.iter().copied().any(is_binary) {
+        true => Err(error),
+        false => decode(String::from_utf8_lossy(&bytes).as_bytes()),
+    })
+}
+
+/// Whether `byte` is a control character that text doesn't have.
+pub(crate) fn is_binary(byte: u8) -> bool {
+    byte.is_ascii_control() && !byte.is_ascii_whitespace()
 }
 
 #[cfg(test)]
@@ -50,7 +66,7 @@ mod tests {
 
     #[test]
     fn every_saved_form_gives_the_same_text() {
-        for saved in ["\u{feff}a\nü\n", "\u{feff}a\r\nü\r\n"] {
+        for saved in ["\u{feff}a\nü\n", "\u{feff}a\r\nü\r\n", "\u{feff}a\r\n\u{feff}ü\n"] {
             let units = || saved.encode_utf16();
             assert_eq!(read_saved(saved.bytes()).unwrap(), "a\nü\n");
             assert_eq!(read_saved(units().flat_map(u16::to_le_bytes)).unwrap(), "a\nü\n");

@@ -51,7 +51,7 @@ impl Pem {
     /// Reads a file. `setting` says what it is for, in case that fails.
     pub(super) fn read(setting: &str, file: &Path) -> Result<Self, TlsError> {
         let file = file.to_owned();
-        match crate::text::read(&file) {
+        match crate::text::read_ascii(&file) {
             Ok(text) => Ok(Self { file, text }),
             Err(error) => Err(TlsError::Read { setting: setting.into(), file, error }),
         }

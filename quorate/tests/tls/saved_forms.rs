@@ -47,6 +47,13 @@ fn bundle_keeps_every_certificate() {
 }
 
 #[test]
+fn comments_may_be_in_latin_1() {
+    let ca = authority("ca");
+    let bundle = [b"# Z\xfcrich\n", ca.pem().as_bytes(), b"subject=Gen\xe8ve\n"].concat();
+    assert_eq!(read(bundle), Ok(vec![ca.der().clone()]));
+}
+
+#[test]
 fn key_is_read_in_every_form() {
     let ca = authority("ca");
     let [certificate, key] = issue(&ca, "127.0.0.1", now() + YEAR);
