@@ -138,9 +138,12 @@ static void bad_tls_options_fail() {
 }
 
 static void raise_limit_and_skip_slot() {
-    std::optional<Node<Text>> node(options("skip", 1, 1).set("command_bytes_max", "4"));
+    std::optional<Node<Text>> node(options("skip", 1, 1).set("command_bytes_max", "64"));
     node->run(quorate_init);
     node->propose("a");
+    const std::string large(65, 'a');
+    assert(quorate_propose(node->queue, large.data(), large.size(), 0) == QUORATE_TOO_LARGE);
+    node->run(quorate_set_command_bytes_max, 4);
     assert(quorate_propose(node->queue, "poison", 6, 0) == QUORATE_TOO_LARGE);
     node->run(quorate_set_command_bytes_max, 100);
     assert(node->request(quorate_propose, "poison", 6).code == QUORATE_OUTCOME_UNKNOWN);

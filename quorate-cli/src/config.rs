@@ -213,15 +213,28 @@ impl Config {
     /// If the file is valid for neither.
     pub fn read_any(path: &Path) -> Result<Self> {
         Self::read(path).or_else(|error| {
-            let Some((mut common, own)) = read_common(path) else { return Err(error) };
-            // A mistake in the server's sections doesn't make the file a service's.
-            let has_redis_sections = own.contains_key("client") || own.contains_key("limits");
-            if common.replica.service.is_none() && has_redis_sections {
-                return Err(error);
-            }
+            let Some(outline) = Outline::read(path) else { return Err(error) };
+            let mut common = match common::Config::read(path) {
+                Ok(common) if common.is_for_client() => return Err(error),
+                common if outline.service().is_some() => common?,
+                // A mistake in the server's sections doesn't make the file a service's.
+                Ok(common) if !outline.has("client") && !outline.has("limits") => common,
+                _ => return Err(error),
+            };
             common.replica.service.get_or_insert_default();
             Ok(Self { common, ..Self::default() })
         })
+    }
+
+    /// Reads a file as the program that it is meant for would: the server, a service or a client.
+    ///
+    /// # Errors
+    /// If that program would refuse it.
+    pub fn read_as_meant(path: &Path) -> Result<Self> {
+        if is_for_library(path) {
+            return Ok(Self { common: common::Config::read(path)?, ..Self::default() });
+        }
+        Self::read(path)
     }
 
     /// Whether the file is for a library service, and not for the server.
@@ -367,21 +380,39 @@ fn explain_file(path: &Path, error: &ConfigError) -> anyhow::Error {
             path.display()
         );
     }
-    match service_of(path) {
-        Some(name) => check::foreign_file(&name).context(path.display().to_string()),
+    match Outline::read(path).as_ref().and_then(Outline::service) {
+        Some(name) => check::foreign_file(name).context(path.display().to_string()),
         None => explain(error),
     }
 }
 
-/// The name of the library service that a valid file is for, unless it is for the server.
-#[must_use]
-pub fn service_of(path: &Path) -> Option<String> {
-    read_common(path)?.0.replica.service
+/// Whether a file is meant for a library service or for one of its clients, even if it is invalid.
+fn is_for_library(path: &Path) -> bool {
+    Outline::read(path).is_some_and(|outline| {
+        outline.service().is_some() || outline.has("remote") && outline.replica("node").is_none()
+    })
 }
 
-/// Reads the library's sections and all others, unless the file is a pipe, which only works once.
-fn read_common(path: &Path) -> Option<(common::Config, toml::Table)> {
-    common::Config::read_with(path.is_file().then_some(path)?).ok()
+/// A file's unchecked contents. They say what it is for, and so which of its errors matter.
+struct Outline(toml::Table);
+
+impl Outline {
+    /// Skips a pipe, which can only be read once.
+    fn read(path: &Path) -> Option<Self> {
+        quorate::text::read(path.is_file().then_some(path)?).ok()?.parse().ok().map(Self)
+    }
+
+    fn has(&self, section: &str) -> bool {
+        self.0.contains_key(section)
+    }
+
+    fn replica(&self, key: &str) -> Option<&toml::Value> {
+        self.0.get("replica")?.get(key)
+    }
+
+    fn service(&self) -> Option<&str> {
+        self.replica("service")?.as_str()
+    }
 }
 
 /// Adds advice for someone who is used to Redis, or who has a service of their own.

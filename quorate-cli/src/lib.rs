@@ -36,6 +36,7 @@ pub mod hint;
 pub mod local;
 pub mod logging;
 pub mod offline;
+mod paths;
 pub mod point_in_time;
 pub mod progress;
 pub mod setup;

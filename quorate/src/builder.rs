@@ -1,12 +1,12 @@
 //! Configuring a replica with [`Builder`], and running it as a [`Replica`].
 
 mod binding;
-#[cfg(feature = "config")]
 mod check;
 
 #[cfg(feature = "client")]
 use crate::monitoring::MonitoringPort;
 use crate::options::{Durability, NodeOptions, StorageBackend};
+use crate::paths::{absolute, check_option};
 use crate::status::Status;
 use crate::{AnyStateMachine, CommandFilter, Describer, Handle, NodeId, Pending, StartError};
 use parking_lot::Mutex;
@@ -55,6 +55,9 @@ pub struct Builder {
     #[cfg(feature = "client")]
     pub(crate) admin: crate::admin::port::AdminOptions,
     pub(crate) is_network_trusted: bool,
+    /// The configuration keys that errors recommend in place of the builder's methods.
+    #[cfg(feature = "tcp")]
+    pub(crate) method_keys: &'static [(&'static str, &'static str)],
     #[cfg(feature = "rdma")]
     is_fabric_trusted: bool,
     pub(crate) network: Network,
@@ -97,8 +100,11 @@ impl Device {
             Self::Nic => quorate_transport_rdma::verbs::Library::load()
                 .map_err(|error| StartError::Transport(io::Error::other(error))),
             #[cfg(feature = "shm")]
-            Self::SharedMemory(file) => quorate_transport_rdma::shm::library(file)
-                .map_err(|source| StartError::File { path: file.clone(), source }),
+            Self::SharedMemory(file) => {
+                check_option("shared_memory", file)?;
+                quorate_transport_rdma::shm::library(file)
+                    .map_err(|source| StartError::File { path: file.clone(), source })
+            }
         }
     }
 }
@@ -163,6 +169,8 @@ impl Replica {
             #[cfg(feature = "client")]
             admin: crate::admin::port::AdminOptions::default(),
             is_network_trusted: false,
+            #[cfg(feature = "tcp")]
+            method_keys: &[],
             #[cfg(feature = "rdma")]
             is_fabric_trusted: false,
             network: Network::Tcp,
@@ -251,7 +259,8 @@ impl Builder {
     ///
     /// For a new cluster, list every member, because [`Handle::init`] creates the cluster from this
     /// list. A replica that joins an existing cluster only needs to list itself and some of the
-    /// current members.
+    /// current members. No two may have the same address, so leave out a member that this replica
+    /// replaces at its address. To listen on a wildcard such as `0.0.0.0`, use [`Builder::listen`].
     #[must_use]
     pub fn member(mut self, node: impl Into<NodeId>, address: impl Into<String>) -> Self {
         self.members.push((node.into(), address.into()));
@@ -272,7 +281,8 @@ impl Builder {
 
     /// Sets the directory that holds the log. This is required unless you use
     /// [`StorageBackend::Memory`]. A relative path is resolved now, so the process may change its
-    /// working directory later.
+    /// working directory later. [`Builder::start`] refuses a path that starts with `~` or `$`,
+    /// because only a shell expands those.
     #[must_use]
     pub fn directory(mut self, directory: impl Into<PathBuf>) -> Self {
         self.directory = Some(absolute(directory.into()));
@@ -599,7 +609,7 @@ impl Builder {
         if is_local || self.is_authenticated() || self.is_network_trusted {
             return Ok(());
         }
-        Err(StartError::option(
+        Err(self.refusal(
             "secret",
             format!(
                 "refusing to listen on {address} without authentication, because anyone who can \
@@ -617,7 +627,10 @@ impl Builder {
             #[cfg(feature = "tcp")]
             Network::Streams(_) => self.check_connector_exposure()?,
             #[cfg(feature = "tcp")]
-            _ => self.check_exposure(self.listen_address()?)?,
+            _ => {
+                self.check_addresses()?;
+                self.check_exposure(self.listen_address()?)?;
+            }
             #[cfg(not(feature = "tcp"))]
             Network::Tcp => {}
         }
@@ -683,12 +696,7 @@ impl Builder {
                 format!("`member_data` is too long: the limit is {limit} bytes per member");
             return Err(StartError::option("member_data", message));
         }
-        let address = |(node, peer): &(NodeId, String)| crate::members::Address {
-            node: *node,
-            peer: peer.clone(),
-            client: self.member_data.get(node).cloned().unwrap_or_default(),
-        };
-        options.internal.addresses = named.iter().map(address).collect();
+        options.internal.addresses = self.addresses_of(named);
 
         for change in &self.adjustments.0 {
             change(&mut options);
@@ -712,9 +720,12 @@ impl Builder {
         }
 
         let directory = match (&self.directory, self.storage_backend) {
-            (Some(directory), _) => directory.clone(),
-            (None, StorageBackend::Memory) => PathBuf::new(),
-            (None, storage_backend) => {
+            (Some(directory), _) if !directory.as_os_str().is_empty() => {
+                check_option("directory", directory)?;
+                directory.clone()
+            }
+            (_, StorageBackend::Memory) => PathBuf::new(),
+            (_, storage_backend) => {
                 let text = format!(
                     "the `{storage_backend}` storage backend needs a directory for the log: set \
                      `directory`"
@@ -725,12 +736,6 @@ impl Builder {
         let segment_bytes = self.segment_bytes.unwrap_or(SEGMENT_BYTES);
         Ok(LogOptions { directory, medium: self.storage_backend, node: self.node, segment_bytes })
     }
-}
-
-/// Resolves `path` against the working directory. If that fails, so will opening the path, which
-/// reports the error.
-pub(crate) fn absolute(path: PathBuf) -> PathBuf {
-    std::path::absolute(&path).unwrap_or(path)
 }
 
 #[cfg(feature = "tcp")]

@@ -167,6 +167,7 @@ mod executor;
 pub mod hosting;
 #[cfg(feature = "client")]
 mod monitoring;
+mod paths;
 #[cfg(feature = "client")]
 mod remote;
 pub mod replay;

@@ -89,3 +89,63 @@ fn replacement_may_inherit_the_address() {
     let handle = replicas[0].handle();
     until("the replacement", || handle.replace_member(3, 4, &addresses[2]).wait().is_ok());
 }
+
+#[test]
+fn wildcard_is_refused() {
+    let replicas = cluster(&loopback_addresses(2));
+    for reason in refusals(&replicas, "0.0.0.0:7101") {
+        assert!(reason.to_string().contains("all interfaces"), "{reason}");
+    }
+}
+
+#[test]
+fn taken_client_address_is_refused() {
+    let addresses = loopback_addresses(5);
+    let [peer, _, client, free, other] = &addresses[..] else { unreachable!() };
+    let replicas = cluster(&addresses[..2]);
+    let change = |goal| replicas[0].handle().change_member(goal).wait();
+    let with_client =
+        |node, peer, client: &str| Address { client: client.into(), ..at(node, peer) };
+    change(MemberChange::Move(with_client(1, "", client))).unwrap();
+
+    for (goal, address) in [
+        (MemberChange::Move(with_client(2, "", client)), client),
+        (MemberChange::Move(with_client(2, "", peer)), peer),
+        (MemberChange::Learner(with_client(3, free, client)), client),
+        (MemberChange::Learner(with_client(3, client, other)), client),
+    ] {
+        let taken = Reason::AddressTaken { node: NodeId(1), address: address.clone() };
+        assert_eq!(change(goal).unwrap_err(), Failure::Rejected(taken));
+    }
+    for node in [1, 2] {
+        change(MemberChange::Move(with_client(node, "", "balancer.invalid:6379"))).unwrap();
+    }
+}
+
+/// Three members may share a client address, so moving one away leaves a conflict to repair.
+#[test]
+fn stored_conflict_can_be_repaired() {
+    let addresses = loopback_addresses(7);
+    let start = |node: u16| {
+        let builder = Replica::builder(node).storage_backend(StorageBackend::Memory);
+        let builder = (1..=3).fold(builder, |it, node: u16| it.member_data(node, &addresses[6]));
+        builder.members(&addresses[..3]).start(Counter::default()).unwrap()
+    };
+    let replicas = [1, 2, 3].map(start);
+    crate::init(&replicas[0]);
+    replicas[0].ready().wait().unwrap();
+    for (node, client) in (1..).zip(&addresses[3..6]) {
+        let goal = MemberChange::Move(Address { client: client.clone(), ..at(node, "") });
+        replicas[0].handle().change_member(goal).wait().unwrap();
+    }
+}
+
+#[test]
+fn builder_refuses_unusable_members() {
+    let own = &loopback_addresses(1)[0];
+    for (other, cause) in [(own.as_str(), "also an address of"), ("[::]:1", "all interfaces")] {
+        let builder = Replica::builder(1).storage_backend(StorageBackend::Memory);
+        let error = builder.members([own, other]).start(Counter::default()).unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+}

@@ -18,6 +18,12 @@ pub const REQUESTS_MAX: usize = 65_536;
 /// The default for [`UnstableOptions::spin`].
 pub const SPIN: Duration = Duration::from_micros(100);
 
+/// The longest plausible `request_timeout` or `checkpoint_replay_time`.
+const LONG_LIMIT_MAX: Duration = Duration::from_hours(7 * 24);
+/// A limit of at least this, such as `Duration::MAX`, means that there is none.
+const NEVER_MIN: Duration = Duration::from_hours(10 * 365 * 24);
+/// A smaller `command_bytes_max` lacks its unit.
+const COMMAND_BYTES_MIN: u64 = 64;
 /// Largest value of `clock_drift_ppm`.
 const CLOCK_DRIFT_PPM_MAX: u32 = 500_000;
 /// Default of `command_bytes_max`: a value of 8 MiB with keys and framing.
@@ -87,8 +93,8 @@ pub struct NodeOptions {
     /// commands can take longer than the request timeout and their callers need the reply. Default:
     /// zero.
     pub execution_grace: Duration,
-    /// The maximum size of a submission in a **new** cluster. Must be below 32 MiB. The first
-    /// leader's value applies to all replicas, and you can change it later with
+    /// The maximum size of a submission in a **new** cluster. From 64 bytes to below 32 MiB. The
+    /// first leader's value applies to all replicas, and you can change it later with
     /// [`crate::Handle::set_command_bytes_max`]. Default: 8.25 MiB.
     pub command_bytes_max: usize,
     /// The size of the receive ring for each peer. Must be a multiple of 64. A value that is larger
@@ -494,13 +500,21 @@ impl NodeOptions {
             ("campaign_delay_max", self.campaign_delay_max, zero..=seconds(300)),
             ("spin", self.unstable.spin, zero..=seconds(10)),
         ];
-        // A long limit is deliberate if it is in quarters of an hour, or close to `Duration::MAX`.
         for (name, time) in [
             ("request_timeout", self.request_timeout),
             ("checkpoint_replay_time", self.checkpoint_replay_time),
         ] {
-            if !time.as_secs().is_multiple_of(900) && time < Duration::from_hours(24 * 365) {
-                ranges.push((name, time, zero..=seconds(3600)));
+            // A long limit is deliberate if it is in quarters of an hour, or stands for "never".
+            let is_round = time >= seconds(900) && time.as_secs().is_multiple_of(900);
+            if time > LONG_LIMIT_MAX && time < NEVER_MIN {
+                let message = format!(
+                    "{name} is {} days, which is out of range: use at most 7 days",
+                    time.as_secs().div_ceil(24 * 3600)
+                );
+                return Err(OptionError::new(name, message));
+            }
+            if !time.is_zero() && !is_round && time < NEVER_MIN {
+                ranges.push((name, time, Duration::from_millis(1)..=seconds(3600)));
             }
         }
 
@@ -511,6 +525,9 @@ impl NodeOptions {
         let mut message =
             format!("{name} is {time:?}, which is out of range: use {min:?} to {max:?}");
         match time.as_secs() {
+            _ if time < min && time * 1000 >= min => {
+                message += &format!(". Did you mean {:?}?", time * 1000);
+            }
             _ if time < min => {}
             count if count.is_multiple_of(60) => {
                 let minutes = count / 60;
@@ -522,7 +539,13 @@ impl NodeOptions {
     }
 
     fn check_sizes(&self) -> Result<(), OptionError> {
+        if self.command_bytes_max == 0 {
+            let message = "command_bytes_max is 0, which would refuse every command. There is \
+                           always a limit, so leave it at its default, or use up to 31MiB";
+            return Err(OptionError::new("command_bytes_max", message));
+        }
         for (name, bytes, plausible) in [
+            ("command_bytes_max", self.command_bytes_max as u64, COMMAND_BYTES_MIN),
             ("checkpoint_log_bytes", self.checkpoint_log_bytes, 10_000),
             ("checkpoint_bytes_per_second", self.checkpoint_bytes_per_second, 10_000),
             ("history_bytes", self.history_bytes, 10_000),
@@ -664,6 +687,10 @@ mod tests {
         );
         assert!(refused(|it| it.request_timeout = Duration::from_secs(5000)).ends_with("5000ms?"));
         assert!(refused(|it| it.checkpoint_bytes_per_second = 64).ends_with("64MiB?"));
+        assert!(refused(|it| it.request_timeout = Duration::from_micros(5)).ends_with("5ms?"));
+        assert!(refused(|it| it.request_timeout = Duration::from_hours(8766)).contains("7 days"));
+        assert!(refused(|it| it.command_bytes_max = 8).ends_with("8MiB?"));
+        assert!(refused(|it| it.command_bytes_max = 0).contains("refuse every command"));
 
         check(|it| it.request_timeout = Duration::from_hours(24)).unwrap();
         check(|it| it.request_timeout = Duration::from_mins(90)).unwrap();

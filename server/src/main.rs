@@ -1,7 +1,6 @@
 //! The `quorate` binary. It parses the command line and dispatches to the library crates.
 #![forbid(unsafe_code)]
 
-use clap::Parser;
 use quorate_cli::admin::{
     activate, checkpoint, init, members, rebuild, reset_time, status, top, transfer,
 };
@@ -29,7 +28,7 @@ fn main() -> ExitCode {
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
 
-    let cli = Cli::parse();
+    let cli = Cli::parse_with_paths();
     // This must run before any thread starts, including the logging thread.
     let runs_replica = matches!(cli.command, Command::Serve(_) | Command::BenchAgent);
     let allocator_error = runs_replica.then(avoid_stalls).and_then(Result::err);
@@ -83,11 +82,13 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
         Command::Config(ConfigCommand::Check { file, config }) => {
             let named = file.clone().or_else(|| config.clone());
             let file = &named.unwrap_or_else(location::default_file);
-            // A file that names no service must be one that `serve` accepts.
-            let config = match quorate_cli::config::service_of(file) {
-                Some(_) => Config::read_any(file)?,
-                None => Config::read(file)?,
-            };
+            let config = Config::read_as_meant(file)?;
+            if config.is_for_client() {
+                config.client_options()?;
+                permissions::check_keys_are_private(&config)?;
+                logging::print(&format!("{} is valid for a client", file.display()));
+                return Ok(ExitCode::SUCCESS);
+            }
             serve::check_files(&config)?;
             permissions::check_service_can_read(file, &config)?;
             logging::print(&format!(

@@ -19,6 +19,7 @@ pub mod conformance;
 mod contract;
 pub mod integrity;
 pub mod measure;
+mod member_addresses;
 pub mod region;
 pub mod ring;
 pub mod row;
@@ -29,6 +30,7 @@ pub use contract::{
     Channel, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
     Signaling, Transport, Wake,
 };
+pub use member_addresses::{AddressConflict, check_member_addresses, check_member_list};
 pub use quorate_consensus::Incarnation;
 pub use quorate_ffi::pool::{Buffer, BufferPool};
 pub use wire_version::{WIRE_VERSIONS, WireVersions};

@@ -26,7 +26,10 @@ impl Config {
         self.check_is_for_server()?;
         self.check_client()?;
         self.check_sizes()?;
-        self.with_defaults().check()?;
+        self.with_defaults().check().map_err(|error| match self.client.request_timeout {
+            Some(_) => anyhow!(error.to_string().replace("timers.request_", "client.request_")),
+            None => error.into(),
+        })?;
         self.sentinel_port().map(drop)
     }
 
@@ -48,6 +51,10 @@ impl Config {
     }
 
     fn check_is_for_server(&self) -> Result<()> {
+        ensure!(
+            !self.is_for_client(),
+            "replica.node is missing, so this file is for a client: use a replica's file instead"
+        );
         if let Some(name) = &self.replica.service {
             return Err(foreign_file(name));
         }
@@ -107,6 +114,11 @@ impl Config {
              connections. Use 0 to choose from the available CPUs",
             client.threads
         );
+        for (key, timeout) in [("idle", client.idle_timeout), ("outage", client.outage_timeout)] {
+            if let Some(time) = timeout.filter(|time| !time.is_zero() && time.as_millis() == 0) {
+                bail!("client.{key}_timeout is only {time:?}: check the unit, and use 1ms or more");
+            }
+        }
         if let Some(timeout) = client.request_timeout {
             ensure!(!timeout.is_zero(), "client.request_timeout must be greater than 0");
             ensure!(

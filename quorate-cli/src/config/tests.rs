@@ -384,3 +384,34 @@ fn files_of_library_services_are_refused() {
     }
     assert!(error(format!("{MINIMAL}[limit]")).contains("did you mean `limits`?"));
 }
+
+#[test]
+fn tiny_redis_timeouts_are_refused() {
+    for key in ["client.idle_timeout", "client.outage_timeout", "client.request_timeout"] {
+        let error = parse_with(&format!("{key} = '1ns'")).unwrap().check().unwrap_err();
+        assert!(error.to_string().starts_with(key), "{error}");
+    }
+}
+
+fn saved(text: &str) -> tempfile::NamedTempFile {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    file
+}
+
+#[test]
+fn invalid_service_file_gets_its_own_error() {
+    let service = MINIMAL.replace("directory", "service");
+    let file = saved(&format!("{service}[timers]\nelection_timeout = '500m'\n[exchange]"));
+    for read in [Config::read_as_meant, Config::read_any] {
+        let error = read(file.path()).unwrap_err().to_string();
+        assert!(error.contains("did you mean 500ms?"), "{error}");
+    }
+}
+
+#[test]
+fn client_file_is_only_for_checking() {
+    let file = saved(&format!("[remote]\n{}", &MINIMAL[MINIMAL.find("[[").unwrap()..]));
+    assert!(Config::read_as_meant(file.path()).unwrap().is_for_client());
+    assert!(Config::read_any(file.path()).unwrap_err().to_string().contains("for a client"));
+}

@@ -50,6 +50,16 @@ impl TransportKind {
 }
 
 impl Config {
+    /// Whether this is only for a [`Client`](crate::Client): it has `[remote]`, but neither
+    /// `replica.node` nor anything else that shows that it is a replica's.
+    #[must_use]
+    pub fn is_for_client(&self) -> bool {
+        let Self { replica, remote, admin, metrics, .. } = self;
+        let is_replica = replica.node != 0 || replica.secret_file.is_some();
+        let listens = !is_default(admin) || !is_default(metrics);
+        !is_replica && !listens && remote.as_ref().is_some_and(|remote| remote.listen.is_none())
+    }
+
     /// Checks that the values are valid and consistent, and that each has an effect. This reads no
     /// file and resolves no host name.
     ///
@@ -57,6 +67,10 @@ impl Config {
     /// If a value is invalid. The message gives the key and says what to write instead.
     pub fn check(&self) -> Result<(), ConfigError> {
         let Self { replica, rdma, checkpoints, .. } = self;
+        if self.is_for_client() {
+            self.check_values()?;
+            return replica.transport.check().map_err(|error| error.at("replica.transport"));
+        }
         self.check_usable()?;
         if replica.transport == TransportKind::Tcp && !is_default(rdma) {
             bail!(
@@ -168,7 +182,7 @@ impl Config {
                     );
                 }
                 let is_taken = |(_, other_key, other): &&(u16, &str, &HostPort)| {
-                    // Clients may reach all members through one load balancer.
+                    // The builder knows when members may share a client address.
                     let may_share = address.port() == 0 || [key, *other_key] == ["client"; 2];
                     !may_share && other.is_same_endpoint(address)
                 };
@@ -185,7 +199,7 @@ impl Config {
                 }
             }
         }
-        Ok(())
+        self.bare_builder().check_addresses().map_err(ConfigError::new)
     }
 
     fn check_remote_and_admin(&self) -> Result<(), ConfigError> {
@@ -259,11 +273,7 @@ impl Config {
                 3 * heartbeat
             );
         }
-        Err(with_keys(&error.message, &KEYS))
+        let reword = |text: String, (name, key): &(&str, &str)| text.replace(name, key);
+        Err(ConfigError(KEYS.iter().fold(error.message, reword)))
     }
-}
-
-/// Rewords one of the library's errors, by replacing each of its names with a key of the file.
-pub(super) fn with_keys(message: &str, keys: &[(&str, &str)]) -> ConfigError {
-    ConfigError(keys.iter().fold(message.into(), |text, (name, key)| text.replace(name, key)))
 }

@@ -8,8 +8,7 @@ use std::path::Path;
 
 impl Config {
     /// Checks that the addresses to listen on resolve, belong to one host and don't clash, and that
-    /// the CPU and the directory can exist. `own` has the application's addresses, each with its
-    /// key.
+    /// the CPU and the paths can exist. `own` has the application's addresses, each with its key.
     pub(super) fn check_host(&self, own: &[(&str, HostPort)]) -> Result<(), ConfigError> {
         let metrics = self.metrics.listen.as_ref().map(|address| ("metrics.listen", address));
         let ours: [Option<(&str, &HostPort)>; _] =
@@ -42,10 +41,10 @@ impl Config {
                  0.0.0.0 for all of them"
             );
         }
-        self.check_core_and_directory()
+        self.check_core_and_paths()
     }
 
-    fn check_core_and_directory(&self) -> Result<(), ConfigError> {
+    fn check_core_and_paths(&self) -> Result<(), ConfigError> {
         // The replica may be allowed other CPUs than this process, so only a missing one counts.
         let exists = |cpu| Path::new(&format!("/sys/devices/system/cpu/cpu{cpu}")).exists();
         if let Some(cpu) = self.dedicated_cpu().filter(|cpu| exists(0) && !exists(*cpu)) {
@@ -56,6 +55,14 @@ impl Config {
         }
         if let Some(file) = self.replica.directory.ancestors().find(|path| path.is_file()) {
             bail!("replica.directory cannot be created, because {} is a file", file.display());
+        }
+        let is_unusable = |file: &&Path| file.is_dir() || !file.parent().is_some_and(Path::is_dir);
+        if let Some(file) = self.replica.shared_memory_file.as_deref().filter(is_unusable) {
+            bail!(
+                "replica.shared_memory_file is {}, but must be a file in a directory that exists, \
+                 such as /dev/shm",
+                file.display()
+            );
         }
         Ok(())
     }

@@ -15,21 +15,7 @@ pub const PACKAGED_STATE_DIRECTORY: &str = "/var/lib/quorate";
 /// # Errors
 /// If `path` is empty, or starts with `~` or `$`, which only a shell would expand.
 pub fn resolve_path(key: &str, base: &Path, path: &mut PathBuf) -> Result<(), ConfigError> {
-    let text = path.to_string_lossy();
-    if text.is_empty() {
-        bail!("{key} is empty: write a path, or remove the key");
-    }
-    if let Some(sign @ ('~' | '$')) = text.chars().next() {
-        let below_home = ["~/", "$HOME/", "${HOME}/"].iter().find_map(|it| text.strip_prefix(it));
-        let advice = match std::env::home_dir().zip(below_home) {
-            Some((home, rest)) => format!("did you mean {:?}?", home.join(rest)),
-            None => "write the full path.".into(),
-        };
-        bail!(
-            "{key} is {text:?}, but only a shell expands `{sign}`: {advice} If the name really \
-             starts with `{sign}`, write \"./{text}\""
-        );
-    }
+    crate::paths::check(key, path).map_err(ConfigError)?;
     *path = std::path::absolute(base.join(&path)).map_err(|it| ConfigError::new(it).at(key))?;
     Ok(())
 }

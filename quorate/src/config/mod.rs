@@ -71,6 +71,10 @@ use std::path::Path;
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
+/// The keys of the server's `[client]` section that would make a service look protected.
+const REDIS_SECURITY_KEYS: [&str; 5] =
+    ["tls_certificate", "tls_key", "tls_ca", "tls_only", "users"];
+
 /// What is wrong with a configuration, and how to correct it.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -128,7 +132,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Config {
     /// Reads and checks a file, and ignores the application's sections in it. Relative paths are
-    /// resolved against its directory. The files that they name are not read yet.
+    /// resolved against its directory. The files that they name are not read yet. The file may be a
+    /// replica's or [a client's](Config::is_for_client).
     ///
     /// # Errors
     /// If the file is unreadable, or as [`Config::parse_with`] and [`Config::check`].
@@ -161,6 +166,7 @@ impl Config {
         })?;
         let in_file = |error: ConfigError| error.at(path.display());
         let (mut config, own) = Self::parse_with(&text).map_err(in_file)?;
+        config.check_redis_keys::<T>(&text).map_err(in_file)?;
         config.locate(path).map_err(in_file)?;
         Ok((config, own))
     }
@@ -195,6 +201,24 @@ impl Config {
         };
         let own = T::deserialize(toml::Deserializer::from(theirs)).map_err(explain)?;
         Ok((Self::deserialize(toml::Deserializer::from(ours)).map_err(explain)?, own))
+    }
+
+    /// Refuses the [`REDIS_SECURITY_KEYS`] in `text`, if that is the file of a library service.
+    fn check_redis_keys<T: DeserializeOwned>(&self, text: &str) -> Result<(), ConfigError> {
+        let file: Table = text.parse().map_err(ConfigError::new)?;
+        let is_set = |key: &&str| file.get("client").is_some_and(|it| it.get(key).is_some());
+        // The server reads `[client]` itself, and refuses `[remote]`.
+        let reads_it = || suggestion::known_keys::<T>("").iter().any(|name| name == "client");
+        if let Some(key) = REDIS_SECURITY_KEYS.into_iter().find(is_set)
+            && (self.replica.service.is_some() || self.remote.is_some() && !reads_it())
+        {
+            bail!(
+                "client.{key} has no effect, because [client] is only for Quorate's Redis server: \
+                 configure the clients' TLS and secret under [remote]. If the section is your \
+                 application's own, give it another name"
+            );
+        }
+        Ok(())
     }
 
     /// Sets one key, such as `timers.election_timeout`. The value is written as in the file, but

@@ -22,6 +22,7 @@ pub struct ReplicaConfig {
     /// server.
     pub service: Option<String>,
     /// Directory of the log and the checkpoints. Reading a file fills in the default.
+    #[serde(deserialize_with = "directory", skip_serializing_if = "is_default")]
     pub directory: PathBuf,
     /// `file`, `dax`, `emulated` or `memory`.
     pub storage_backend: StorageBackend,
@@ -61,6 +62,15 @@ pub struct ReplicaConfig {
     pub ring_bytes: Option<usize>,
     /// [`NodeOptions::window_slots_max`].
     pub window_slots_max: Option<u64>,
+}
+
+/// Refuses an empty path, which would look like a missing key.
+fn directory<'de, D: serde::Deserializer<'de>>(from: D) -> Result<PathBuf, D::Error> {
+    let path = PathBuf::deserialize(from)?;
+    if is_default(&path) {
+        crate::paths::check("replica.directory", &path).map_err(serde::de::Error::custom)?;
+    }
+    Ok(path)
 }
 
 impl Default for ReplicaConfig {

@@ -1,9 +1,8 @@
 //! Turns a configuration into a [`Builder`].
 
-use super::check::with_keys;
 use super::{Config, ConfigError, Followers, TransportKind, read_secret};
 use crate::options::{NodeOptions, PROTOCOL_FIRST, PROTOCOL_NEWEST};
-use crate::tls::{TlsError, TlsFiles};
+use crate::tls::TlsFiles;
 use crate::{Builder, HostPort, Replica};
 use rustix::thread::{CpuSet, sched_getaffinity};
 use std::path::Path;
@@ -55,7 +54,7 @@ impl Config {
             }
         }
         if let Some(files) = self.remote_tls_files() {
-            builder = builder.client_tls(files.open().map_err(in_remote)?);
+            builder = builder.client_tls(files.open().map_err(ConfigError::new)?);
         }
         if let Some(((_, address), file)) =
             self.admin_address().zip(self.admin.secret_file.as_ref())
@@ -89,6 +88,7 @@ impl Config {
                 builder = builder.member_admin(member.node, admin);
             }
         }
+        builder.method_keys = &METHOD_KEYS;
         builder.segment_bytes = self.unstable.segment_bytes;
         builder.listen = replica.listen_peer.as_ref().map(String::from);
         builder.is_network_trusted = replica.trusted_network;
@@ -208,7 +208,7 @@ impl Config {
         let remote = self.remote.clone()?;
         let files = TlsFiles::clients(remote.tls_certificate?, remote.tls_key?, remote.tls_ca);
         let address = self.member(self.replica.node)?.client.as_ref();
-        Some(address.into_iter().fold(files, TlsFiles::address))
+        Some(address.into_iter().fold(files.of_remote_section(), TlsFiles::address))
     }
 
     /// Runs every check of a replica's start that needs neither its ports nor its data directory.
@@ -220,8 +220,8 @@ impl Config {
     pub fn check_start(&self, own_ports: &[(&str, HostPort)]) -> Result<(), ConfigError> {
         self.check_host(own_ports)?;
         self.peer_tls_files().iter().try_for_each(TlsFiles::check).map_err(ConfigError::new)?;
-        self.remote_tls_files().iter().try_for_each(TlsFiles::check).map_err(in_remote)?;
-        self.builder()?.check().map_err(|error| with_keys(&error.to_string(), &METHOD_KEYS))
+        self.remote_tls_files().iter().try_for_each(TlsFiles::check).map_err(ConfigError::new)?;
+        self.builder()?.check().map_err(ConfigError::new)
     }
 
     #[cfg(feature = "rdma")]
@@ -243,11 +243,6 @@ impl Config {
     pub(super) fn shared_memory_file(&self) -> std::path::PathBuf {
         self.replica.shared_memory_file.clone().unwrap_or_else(default_shared_memory_file)
     }
-}
-
-/// The errors of a client port's files name the keys of the server's `[client]` section.
-fn in_remote(error: TlsError) -> ConfigError {
-    with_keys(&error.to_string(), &[("client.tls_", "remote.tls_")])
 }
 
 /// Replaces a default by the configured value, if there is one.

@@ -92,8 +92,40 @@ fn saved_forms_give_one_secret() {
 }
 
 #[test]
+fn joined_and_indented_secrets_are_read() {
+    let both = Ok(Secret::new(SECRET).or(format!("{SECRET}2")));
+    for separator in ["\n\u{feff}", "\n \t", "\u{a0}\n", "\r"] {
+        for file in saved_forms(&format!("  {SECRET}{separator}{SECRET}2\n")) {
+            assert_eq!(read_secret(file), both, "{separator:?}");
+        }
+    }
+}
+
+#[test]
+fn garbled_secrets_name_the_cause() {
+    let wide = |text: String| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    let (line, marked) = (format!("{SECRET}\n"), wide(format!("\u{feff}{SECRET}\r\n")));
+    for bytes in [
+        wide(SECRET.into()),
+        wide("пароль-пароль-пароль".into()),
+        SECRET.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        SECRET.chars().flat_map(|letter| u32::from(letter).to_le_bytes()).collect(),
+        [&marked, line.as_bytes()].concat(),
+        [&marked, b"0".as_slice(), line.as_bytes()].concat(),
+        [line.as_bytes(), &marked].concat(),
+        [b"\xff\xfe", line.as_bytes()].concat(),
+    ] {
+        assert!(read_secret(saved(bytes)).unwrap_err().to_string().contains("as UTF-8"));
+    }
+    let joined = saved(format!("\u{feff}{SECRET}").repeat(2).into_bytes());
+    assert!(read_secret(joined).unwrap_err().to_string().contains("joined"));
+}
+
+#[test]
 fn binary_secrets_are_not_decoded() {
-    for start in [[0x80, 0], [0xff, 0xfe], [0xfe, 0xff]] {
+    let ascii = Vec::from_iter((*b" ").into_iter().chain(14..40));
+    assert_eq!(read_secret(saved(ascii.clone())), Ok(Secret::new(ascii)));
+    for start in [[0x80, 0], [b' ', 0x80], [0xff, 0xfe], [0xfe, 0xff]] {
         let bytes = Vec::from_iter(start.into_iter().chain(100..130));
         assert_eq!(read_secret(saved(bytes.clone())), Ok(Secret::new(bytes)));
     }
@@ -130,6 +162,8 @@ fn slips_get_their_likely_meaning() {
         ("timers.election_timeout = '500m'", "did you mean 500ms?"),
         ("timers.request_timeout = '300m'", "did you mean \"300ms\"?"),
         ("timers.execution_grace = '500m'", "did you mean \"500ms\"?"),
+        ("timers.request_timeout = '5us'", "Did you mean 5ms?"),
+        ("timers.request_timeout = '1y'", "at most 7 days"),
         ("checkpoints.history = '5M'", "did you mean \"5m\""),
         ("checkpoints.history = '1month'", "write \"30d\""),
         ("checkpoints.bytes_per_second = 64", "checkpoints.bytes_per_second is only 64 bytes"),
@@ -147,6 +181,7 @@ fn shell_paths_are_refused() {
     for path in ["~", "~/data", "~ann/data", "$HOME/data"] {
         assert!(read(path).unwrap_err().to_string().contains("only a shell expands"), "{path}");
     }
+    assert!(read("").unwrap_err().to_string().contains("replica.directory is empty"));
     read("./~/data").unwrap();
 }
 
@@ -157,6 +192,12 @@ fn members_must_be_distinct() {
         ("node = 2\npeer = 'LOCALHOST:7101'", "the same peer address"),
         ("node = 2\npeer = 'b:1'\nclient = 'b:1'", "its own port"),
         ("node = 2\npeer = 'b:0'", "port 0"),
+        ("node = 2\npeer = '0.0.0.0:1'", "all interfaces"),
+        (
+            "node = 2\npeer = 'b:1'\nclient = 'b:2'\n[[member]]\nnode = 3\npeer = 'c:1'\n\
+             client = 'b:2'",
+            "also an address of replica 2",
+        ),
         ("node = 2\npeer = '::1'", "brackets"),
     ] {
         let error = refusal(&format!("{MINIMAL}[[member]]\n{table}"));
@@ -202,7 +243,44 @@ fn start_is_checked_without_starting() {
     assert!(check(core).unwrap_err().contains("no such CPU"));
     let below_file = MINIMAL.replace("data", &format!("{}/log", secret.path().display()));
     assert!(check(below_file).unwrap_err().contains("is a file"));
+    let shared = "transport = 'shm'\nshared_memory_file = '/nonexistent/file'\ndirectory";
+    assert!(check(MINIMAL.replace("directory", shared)).unwrap_err().contains("a directory that"));
     let remote = format!("{secured}[remote]\nlisten = '127.0.0.1:7001'\n");
     assert!(check(remote.clone()).unwrap_err().contains("unauthenticated clients"));
     assert!(check(remote + &secret_file).unwrap_err().contains("the same as the replicas'"));
+}
+
+#[test]
+fn builder_errors_name_the_keys() {
+    let mut config = parse(&format!("{MINIMAL}[remote]\nlisten = '0.0.0.0:7001'")).unwrap();
+    let error = config.builder().unwrap().check().unwrap_err().to_string();
+    assert!(error.contains("remote.secret_file") && !error.contains("Builder"), "{error}");
+
+    config.set("remote.tls_certificate", "missing.crt").unwrap();
+    config.set("remote.tls_key", "missing.key").unwrap();
+    assert!(config.builder().unwrap_err().to_string().contains("for remote.tls_certificate"));
+}
+
+#[test]
+fn service_refuses_the_security_of_the_redis_port() {
+    let read = |text: String| Config::read(saved(text.into_bytes())).map_err(|it| it.to_string());
+    let service = MINIMAL.replace("directory", "service");
+    for start in [service.clone(), format!("{MINIMAL}[remote]")] {
+        for key in ["tls_certificate", "users"] {
+            let error = read(format!("{start}\n[client]\n{key} = 'a'")).unwrap_err();
+            assert!(error.contains("under [remote]"), "{error}");
+        }
+    }
+    read(format!("{service}[client]\nretries = 3")).unwrap();
+    read(format!("{MINIMAL}[client]\nusers = 'a'")).unwrap();
+}
+
+#[test]
+fn client_gets_its_sections() {
+    let text = "[remote]\n[[member]]\nnode = 1\npeer = 'a:1'\nclient = 'a:2'\n[exchange]\n";
+    let (config, own) = Config::read_with::<Table>(saved(text.bytes())).unwrap();
+    assert!(own.contains_key("exchange"));
+    config.client_options().unwrap();
+    assert!(config.builder().unwrap_err().to_string().contains("replica.node is missing"));
+    assert!(refusal(&format!("replica.secret_file = 'a'\n{text}")).contains("node is missing"));
 }

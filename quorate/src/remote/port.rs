@@ -80,7 +80,7 @@ impl Builder {
         };
         let is_local = address.ip().to_canonical().is_loopback();
         let may_be_open = self.is_network_trusted || is_local && self.secret.is_none();
-        let invalid = |message: String| Err(StartError::option("client_secret", message));
+        let invalid = |message: String| Err(self.refusal("client_secret", message));
         match &guard.secret {
             #[cfg(feature = "tls")]
             None if guard.tls.as_ref().is_some_and(|tls| !tls.may_authenticate()) => invalid(

@@ -51,7 +51,7 @@ impl Builder {
         if self.is_authenticated() || self.is_network_trusted {
             return Ok(());
         }
-        Err(StartError::option(
+        Err(self.refusal(
             "secret",
             "refusing to use a connector without authentication, because anyone who can connect \
              could change the replicated state: set `Builder::secret` (generate one with `openssl \

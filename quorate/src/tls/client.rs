@@ -4,7 +4,7 @@ use super::pem::Pem;
 use super::rustls::ClientConfig;
 use super::validity::Validity;
 use super::{TlsError, config};
-use crate::builder::absolute;
+use crate::paths::absolute;
 use parking_lot::Mutex;
 use std::fmt;
 use std::path::PathBuf;

@@ -6,7 +6,7 @@ use super::rustls::pki_types::ServerName;
 use super::rustls::sign::CertifiedKey;
 use super::validity::{Validity, any_name};
 use super::{TlsConfig, TlsError, config, handshake};
-use crate::builder::absolute;
+use crate::paths::absolute;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -15,6 +15,9 @@ use std::sync::Arc;
 pub(super) enum Port {
     Peers,
     Clients,
+    /// A client port whose files are named under `[remote]`.
+    #[cfg_attr(not(feature = "config"), expect(dead_code, reason = "only a file has sections"))]
+    Remote,
 }
 
 impl Port {
@@ -23,6 +26,7 @@ impl Port {
         match self {
             Self::Peers => format!("replica.{key}"),
             Self::Clients => format!("client.{key}"),
+            Self::Remote => format!("remote.{key}"),
         }
     }
 }
@@ -84,6 +88,12 @@ impl TlsFiles {
         }
     }
 
+    /// Makes errors, logs and metrics name the keys of `[remote]`.
+    #[cfg(feature = "config")]
+    pub(crate) fn of_remote_section(self) -> Self {
+        Self { port: Port::Remote, ..self }
+    }
+
     /// Also tests that the certificate is valid for the host in `address`, which is `HOST:PORT`. A
     /// replica adds its own peer address when it starts.
     #[must_use]
@@ -136,7 +146,7 @@ impl TlsFiles {
             Port::Peers => handshake::in_memory(client, server, name)
                 .map_err(|error| TlsError::RejectedByPeers { file, error, host }),
             // Clients bring their own certificates, so the test does not ask for one.
-            Port::Clients => {
+            Port::Clients | Port::Remote => {
                 let server = config::server(Arc::clone(&loaded.identity), None)?;
                 handshake::in_memory(handshake::trusting_client()?, server, name)
                     .map_err(|error| TlsError::RejectedByClients { file, error, host })

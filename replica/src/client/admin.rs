@@ -100,7 +100,7 @@ impl Handle {
     /// in force. To attach application data to the member, use [`Handle::change_member`].
     ///
     /// The change is rejected with [`Reason::InvalidAddress`] if the transport cannot use
-    /// `address`, and with [`Reason::AddressTaken`] if another member has it.
+    /// `address` or it is a wildcard, and with [`Reason::AddressTaken`] if another member has it.
     ///
     /// The call keeps waiting as long as the new replica is connected and catching up. If anything
     /// else blocks the change, it fails after twice the request timeout with [`Failure::Unknown`]

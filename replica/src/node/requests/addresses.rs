@@ -4,19 +4,11 @@
 use crate::client::outcome::Reason;
 use crate::node::parts::Running;
 use quorate_consensus::{Address, Change, NodeId};
-use quorate_transport::HostPort;
-
-/// Custom transports may have addresses in any form. Those are compared as they are.
-fn is_same_endpoint(one: &str, other: &str) -> bool {
-    match (one.parse::<HostPort>(), other.parse()) {
-        (Ok(one), Ok(other)) => one.is_same_endpoint(&other),
-        _ => one == other && !one.is_empty(),
-    }
-}
+use quorate_transport::{AddressConflict, check_member_addresses};
 
 impl Running<'_> {
-    /// Checks the peer addresses that `change` introduces. The member that is being `replaced` may
-    /// pass its address on once it has stopped.
+    /// Checks the addresses that `change` introduces, so that a conflict among the stored ones can
+    /// be repaired. The member that is being `replaced` may pass its own on once it has stopped.
     pub(super) fn check_addresses(
         &self,
         change: &Change,
@@ -26,42 +18,40 @@ impl Running<'_> {
         let has_stopped = |node| node != self.core.node() && !self.core.is_linked(node);
 
         for Address { node, .. } in &change.addresses {
-            let address = self.address_after(change, *node);
-            if latest.names(*node) && address == self.known_address(*node) {
-                continue;
+            let mut new = self.addresses_after(&change.addresses, *node);
+            let old = latest.names(*node).then(|| self.addresses_after(&[], *node));
+            if old.as_ref().is_some_and(|old| old.peer == new.peer) {
+                new.peer.clear();
+            } else {
+                let is_usable = self.parts.links.transport.check_address(&new.peer);
+                is_usable.map_err(|error| Reason::InvalidAddress(error.to_string()))?;
             }
-            let is_usable = self.parts.links.transport.check_address(address);
-            is_usable.map_err(|error| Reason::InvalidAddress(error.to_string()))?;
+            if old.is_some_and(|old| old.client == new.client) {
+                new.client.clear();
+            }
 
             let members = change.voters.iter().chain(&change.learners).copied();
-            let holder = members
+            let others: Vec<Address> = members
                 .filter(|other| other != node && !(replaced == Some(*other) && has_stopped(*other)))
-                .find(|other| is_same_endpoint(address, self.address_after(change, *other)));
-            if let Some(holder) = holder {
-                return Err(Reason::AddressTaken { node: holder, address: address.into() });
-            }
+                .map(|other| self.addresses_after(&change.addresses, other))
+                .collect();
+            check_member_addresses(&new, &others).map_err(|conflict| match conflict {
+                AddressConflict::Taken { node, address } => Reason::AddressTaken { node, address },
+                AddressConflict::Wildcard(_) => Reason::InvalidAddress(conflict.to_string()),
+            })?;
         }
         Ok(())
     }
 
-    /// The peer address that `node` has once `change` is committed.
-    fn address_after<'a>(&'a self, change: &'a Change, node: NodeId) -> &'a str {
-        peer_address(&change.addresses, node).unwrap_or_else(|| self.known_address(node))
+    /// The addresses that `node` has once `changed` is committed. The first configuration has none,
+    /// so we also look at those that this replica was started with.
+    fn addresses_after(&self, changed: &[Address], node: NodeId) -> Address {
+        let configured = &self.parts.env.options.internal.addresses;
+        let newest = |field: fn(&Address) -> &String| {
+            let all = changed.iter().chain(self.core.address(node)).chain(configured);
+            let mut texts = all.filter(|address| address.node == node).map(field);
+            texts.find(|text| !text.is_empty()).cloned().unwrap_or_default()
+        };
+        Address { node, peer: newest(|it| &it.peer), client: newest(|it| &it.client) }
     }
-
-    /// The first configuration has no addresses, so we also look at those that this replica was
-    /// started with.
-    fn known_address(&self, node: NodeId) -> &str {
-        peer_address(self.core.address(node), node)
-            .or_else(|| peer_address(&self.parts.env.options.internal.addresses, node))
-            .unwrap_or_default()
-    }
-}
-
-fn peer_address<'a>(
-    addresses: impl IntoIterator<Item = &'a Address>,
-    node: NodeId,
-) -> Option<&'a str> {
-    let address = addresses.into_iter().find(|address| address.node == node)?;
-    Some(address.peer.as_str()).filter(|peer| !peer.is_empty())
 }
