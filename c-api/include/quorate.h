@@ -431,9 +431,9 @@ quorate_code quorate_options_set(quorate_options *options, const char *name, con
 void quorate_options_free(quorate_options *options);
 
 // Adds a problem of your own to the replica's log, status, metrics and health checks, or updates
-// it. It stays until you call quorate_clear_problem(). `kind` is a stable name for scripts, such as
-// "queue_full". `message` is one line that says what is wrong and what to do, and the status page
-// shows it without a login. Reporting a problem does not make the replica reject any request.
+// it. It stays until you call quorate_clear_problem(). `kind` is a stable name for scripts, such
+// as "queue_full". `message` is one line that says what is wrong and what to do, and the status
+// page shows it without a login. Reporting a problem does not make the replica reject any request.
 quorate_code quorate_report_problem(const quorate_replica *replica,
                                     const char *kind,
                                     int severity,
@@ -640,10 +640,10 @@ quorate_code quorate_replace_member(const quorate_queue *queue,
 quorate_code quorate_remove_member(const quorate_queue *queue, uint16_t id, uint64_t user_data);
 
 // Checks whether this replica can be stopped without losing the quorum. It succeeds once every
-// other voter has applied a new write, is connected to all voters, and has no problem that is worse
-// than a warning. Otherwise it fails at the timeout with QUORATE_QUORUM_AT_RISK, or with
-// QUORATE_REPLICA_FAILED if this replica would not survive a restart. Call it before each step of a
-// rolling restart. It doesn't lock anything, so stop only one replica at a time. It always fails
+// other voter has applied a new write, is connected to all voters, and has no problem that is
+// worse than a warning. Otherwise it fails at the timeout with QUORATE_QUORUM_AT_RISK, or with
+// QUORATE_REPLICA_FAILED if this replica would not survive a restart. Call it before each step of
+// a rolling restart. It doesn't lock anything, so stop only one replica at a time. It always fails
 // for a voter in a cluster with one or two voters, and always succeeds for a learner.
 quorate_code quorate_safe_to_stop(const quorate_queue *queue, uint64_t user_data);
 
