@@ -311,23 +311,6 @@ fn fill(address: &str, mebibytes: u64) {
 
 #[test]
 #[ignore = "slow"]
-fn transfer_is_retried_until_the_successor_can_lead() {
-    let mut cluster = Cluster::start("members-late-successor", "file");
-    let successor = cluster.follower(&[]);
-    let addresses = cluster.addresses().join(",");
-    cluster.kill(successor);
-
-    let command = std::thread::spawn(move || {
-        process::quorate(&["transfer", "--to", &successor.to_string(), "--addr", &addresses])
-    });
-    cluster.wait("the first attempt", || cluster.logs().contains("transfer").then_some(()));
-    cluster.restart(successor);
-    let output = command.join().expect("the command ends");
-    assert!(output.status.success(), "{output:?}");
-}
-
-#[test]
-#[ignore = "slow"]
 fn transfer_to_a_suspended_replica_names_it() {
     let mut cluster = Cluster::start("members-suspended", "file");
     let successor = cluster.follower(&[]);
@@ -335,9 +318,8 @@ fn transfer_to_a_suspended_replica_names_it() {
     cluster.pause(successor);
 
     let to = successor.to_string();
-    let output =
-        process::quorate(&["transfer", "--to", &to, "--timeout", "1", "--addr", &addresses]);
-    assert!(text(&output).contains(&format!(". Replica {to} ")), "{output:?}");
+    let output = process::quorate(&["transfer", "--to", &to, "--addr", &addresses]);
+    assert!(text(&output).contains(&format!("replica {to} is not responding")), "{output:?}");
 }
 
 #[test]

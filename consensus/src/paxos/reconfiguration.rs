@@ -91,7 +91,7 @@ pub enum ReconfigurationError {
     Unchanged,
     /// The requested configuration is invalid.
     Invalid(ConfigurationError),
-    /// A new voter is not connected, its disk is stalled, or its log or state machine has failed.
+    /// A new voter is not connected, or its disk or state machine is stalled or has failed.
     NotReady {
         /// The new voter.
         node: NodeId,
@@ -166,8 +166,8 @@ impl fmt::Display for ReconfigurationError {
             Self::Invalid(error) => write!(f, "{error}"),
             Self::NotReady { node } => write!(
                 f,
-                "replica {node} cannot vote yet: it is not connected, its disk is stalled, or its \
-                 log or its state machine has failed. Check that replica, then try again"
+                "replica {node} cannot vote yet: it is not connected, or its disk or its state \
+                 machine is stalled or has failed. Check that replica, then try again"
             ),
             Self::NotCaughtUp { node, behind } => {
                 write!(

@@ -38,7 +38,7 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
                 Ok(Reply::Leader(new)) => break new,
                 Ok(other) => bail!("{address}: {}", unexpected(&other)),
                 Err(AdminError::Failed(Error::Rejected(reason))) => {
-                    eprintln!("error: {reason}: see `quorate member list`");
+                    eprintln!("error: {reason}{}", explain_refusal(&polls, to));
                     return Ok(ExitCode::from(1));
                 }
                 Err(AdminError::Failed(Error::NotLeader(_))) if admin::leader(&polls).is_none() => {
@@ -47,7 +47,10 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
                 Err(
                     error @ (AdminError::Failed(_) | AdminError::Io(_) | AdminError::NoReply(_)),
                 ) => {
-                    obstacle = error.to_string();
+                    if obstacle != error.to_string() {
+                        obstacle = error.to_string();
+                        println!("waiting: {obstacle}");
+                    }
                 }
                 Err(error) => {
                     bail!("cannot transfer leadership from replica {old} at {address}: {error}")
@@ -72,6 +75,17 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
         println!("leadership transferred from replica {old} to replica {new}");
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// What the wanted successor, or else each replica, says about itself.
+fn explain_refusal(polls: &[Poll], to: Option<NodeId>) -> String {
+    let replicas = polls.iter().filter_map(Poll::reachable);
+    let problems: String = replicas
+        .filter(|status| to.is_none_or(|to| to == status.node))
+        .filter_map(|status| Some((status.node, status.problem.as_ref()?.with_hint())))
+        .map(|(node, problem)| format!("\nReplica {node} reports: {problem}"))
+        .collect();
+    if problems.is_empty() { " (see `quorate member list`)".into() } else { problems }
 }
 
 fn explain_timeout(polls: &[Poll], old: NodeId, to: Option<NodeId>, obstacle: &str) -> String {

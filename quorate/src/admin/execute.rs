@@ -2,7 +2,7 @@
 
 use super::{Backup, Error, Reply, Request, TIME_AHEAD_MS_MIN};
 use crate::members::{INIT_GRACE, Initialized, MemberChange, ReconfigurationError};
-use crate::status::{RoleName, Status};
+use crate::status::{PeerStatus, RoleName, Status};
 use crate::{Failure, Handle, NodeId, Reason};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -11,6 +11,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 const TIMEOUT_MAX: Duration = Duration::from_hours(365 * 24);
 /// How often a replica publishes its status.
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
+/// After a failed transfer, how long a successor has to look sound again. It is also the longest
+/// silence of a sound one.
+const SUCCESSOR_GRACE: Duration = Duration::from_secs(1);
 /// How long a new cluster has to elect a leader and to activate its version.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,7 +37,7 @@ pub async fn execute(
         Request::Health => Ok(Reply::Status(Box::new(replica.health().await?))),
         Request::Init { skip_grace } => init(replica, skip_grace, timeout).await,
         Request::ChangeMember(change) => change_member(timed, change).await,
-        Request::Transfer { to } => transfer(timed, to).await,
+        Request::Transfer { to } => transfer(timed, to, deadline).await,
         Request::Activate { version } => match timed.activate(version).await {
             // The operator must know for certain that a rollback is still possible.
             Err(Failure::Rejected(reason)) => Err(Error::Rejected(reason.to_string())),
@@ -88,12 +91,20 @@ async fn init(replica: &Handle, skip_grace: bool, timeout: Duration) -> Result<R
 
 /// Retrying a change is always safe, so this only rejects it if the request itself is wrong.
 async fn change_member(replica: &Handle, change: MemberChange) -> Result<Reply, Error> {
+    let unaddressed = change.staying().filter(|at| at.peer.is_empty()).map(|at| at.node);
     let reason = match replica.change_member(change).await {
         Ok(configuration) => return Ok(Reply::Configuration(configuration.id)),
         Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => reason,
     };
     match reason {
         Reason::Members(ReconfigurationError::Unchanged) => Ok(Reply::Unchanged),
+        // Only a member needs no address, so somebody has just removed this one.
+        Reason::InvalidAddress(_) if let Some(node) = unaddressed => {
+            Err(Error::Rejected(Reason::NotMember(node).to_string()))
+        }
+        Reason::Busy => {
+            Err(Error::TryAgain(format!("{reason} (the limit is one membership change at a time)")))
+        }
         Reason::Members(
             ReconfigurationError::Invalid(_)
             | ReconfigurationError::ProtocolTooOld { .. }
@@ -119,7 +130,7 @@ fn leader_status(replica: &Handle) -> Result<Status, Error> {
     }
 }
 
-async fn transfer(replica: &Handle, to: Option<NodeId>) -> Result<Reply, Error> {
+async fn transfer(replica: &Handle, to: Option<NodeId>, deadline: Instant) -> Result<Reply, Error> {
     let status = leader_status(replica)?;
     if to == Some(status.node) {
         // This replica may have been deposed without knowing it.
@@ -133,7 +144,34 @@ async fn transfer(replica: &Handle, to: Option<NodeId>) -> Result<Reply, Error> 
         let reason = format!("replica {to} is not a {kind}, so it cannot become the leader");
         return Err(Error::Rejected(reason));
     }
-    confirm_successor(replica.transfer(to).await?, to)
+    match replica.transfer(to).await {
+        Err(Failure::Rejected(reason @ Reason::NotTransferred(_)))
+            if lacks_successor(replica, to, deadline).await =>
+        {
+            Err(Error::Rejected(reason.to_string()))
+        }
+        outcome => confirm_successor(outcome?, to),
+    }
+}
+
+/// Whether `to`, or else every other voter, stays down or unhealthy. It is then no use to retry a
+/// transfer, as it would be with a successor that is only catching up.
+async fn lacks_successor(replica: &Handle, to: Option<NodeId>, deadline: Instant) -> bool {
+    let is_sound = |peer: &PeerStatus| {
+        let silence = peer.last_contact_ms.map_or(Duration::MAX, Duration::from_millis);
+        to.is_none_or(|to| to == peer.node)
+            && peer.is_connected()
+            && peer.healthy
+            && silence < SUCCESSOR_GRACE
+    };
+    let deadline = deadline.min(Instant::now() + SUCCESSOR_GRACE);
+    while leader_status(replica).is_ok_and(|status| !status.peers.iter().any(is_sound)) {
+        if Instant::now() >= deadline {
+            return true;
+        }
+        sleep(STATUS_INTERVAL).await;
+    }
+    false
 }
 
 fn confirm_successor(leader: NodeId, wanted: Option<NodeId>) -> Result<Reply, Error> {

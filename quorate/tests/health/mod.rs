@@ -1,6 +1,7 @@
 //! Tests the health checks and the monitoring port with a plain counter.
 
 mod monitoring;
+mod successors;
 
 use quorate::status::{Problem, Severity, Verdict};
 use quorate::{Builder, Client, ClientOptions, Failure, Handle, NodeId, Reason, Replica};

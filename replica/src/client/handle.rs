@@ -298,6 +298,10 @@ impl Handle {
     /// resolves to the new leader. This replica must be the leader. It keeps serving commands until
     /// its successor has received all of its proposals. After that, commands wait a few
     /// milliseconds for the election.
+    ///
+    /// A replica that is down, or reports a fault such as a hung state machine or a deleted data
+    /// directory, is never chosen. If `to` is one, the call fails with
+    /// [`crate::Reason::NotTransferred`].
     #[must_use]
     pub fn transfer(&self, to: Option<NodeId>) -> Pending<NodeId> {
         self.operate(|reply| Operation::Transfer { to, reply })

@@ -272,7 +272,7 @@ impl Running<'_> {
         if application.is_backlogged(self.core, env, divergence) { 0 } else { log.room() }
     }
 
-    /// The row flags that the core does not set.
+    /// The row flags that the replica adds to the core's.
     fn row_flags(&self) -> RowFlags {
         let is_catching_up = self.parts.throttle.is_catching_up(self.parts.env.now());
         let application = &self.parts.application;
@@ -282,6 +282,7 @@ impl Running<'_> {
             flag(RowFlags::FULL, self.room() == 0)
                 | flag(RowFlags::CATCHING_UP, is_catching_up)
                 | flag(RowFlags::STATE_MACHINE_FAILED, has_failed)
+                | flag(RowFlags::NOT_ELIGIBLE, self.parts.metrics.vitals.is_unfit)
                 | flag(
                     RowFlags::OCCUPIED,
                     self.parts.application.is_occupied(self.parts.env.now()),

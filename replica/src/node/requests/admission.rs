@@ -14,11 +14,12 @@ use crate::node::requests::command_limit::LimitRequest;
 use crate::node::requests::inbox::Conditions;
 use crate::node::requests::members::{Barrier, DiskTest, MembersRequest, next_step, readmitted};
 use crate::node::requests::reads::Read;
+use crate::node::status::vitals::is_unfit;
 use crate::status::{Availability, Problem};
 use bytes::Bytes;
 use quorate_consensus::{
     Address, Change, Configuration, Member, MemberChange, Message, NodeId, ReconfigurationError,
-    RowFlags, Slot,
+    RowFlags, Slot, TransferError,
 };
 use tokio::sync::oneshot;
 
@@ -173,11 +174,35 @@ impl Running<'_> {
         match self.core.transfer(self.parts.env.now(), to) {
             Ok(_) => self.parts.clients.transfer = Some(reply),
             Err(error) => {
+                let error = match error {
+                    TransferError::NotEligible(node) if let Some(fault) = self.fault_of(node) => {
+                        format!("replica {node} {fault}")
+                    }
+                    _ => error.to_string(),
+                };
                 tracing::warn!(%error, "leadership transfer rejected");
-                let reason = Reason::NotTransferred(error.to_string());
-                reply.send(Err(Failure::Rejected(reason)));
+                reply.send(Err(Failure::Rejected(Reason::NotTransferred(error))));
             }
         }
+    }
+
+    /// What is known to be wrong with the member `node`.
+    fn fault_of(&self, node: NodeId) -> Option<&'static str> {
+        if !self.core.configurations().latest().names(node) {
+            return None;
+        }
+        let Some((row, age)) = self.core.peer_row(node).filter(|_| self.core.row_is_current(node))
+        else {
+            return Some("is not connected. Start it if it is down, otherwise check the network");
+        };
+        if u128::from(age.0) >= self.parts.env.options.election_timeout_min.as_nanos() {
+            return Some(
+                "is not responding. Check whether its process is suspended or its host is \
+                 overloaded",
+            );
+        }
+        is_unfit(row.flags)
+            .then_some("has a problem that keeps it from leading. Its status says what to do")
     }
 
     fn change_members(&mut self, mut change: Change) -> Result<Slot, ReconfigurationError> {
@@ -329,8 +354,8 @@ impl Running<'_> {
         self.change_members(change)
     }
 
-    /// Fails until the disks that `next` depends on have persisted a new slot. The requester keeps
-    /// retrying.
+    /// Fails until the disks that `next` depends on have persisted a new slot, and its new voters
+    /// have applied one and are fit to serve. The requester keeps retrying.
     fn test_disks(&mut self, next: &Configuration) -> Result<(), ReconfigurationError> {
         let Parts { clients, env, .. } = self.parts;
         let latest = self.core.configurations().latest();
@@ -339,8 +364,11 @@ impl Running<'_> {
             // The session's probe serves as a write that has no effect.
             clients.sessions.local.expect_answer(env.now());
         }
+        let to_apply = clients.disk_test.slot_to_apply(latest.id, slot);
         let leads = self.core.own_ballot();
+        let is_learner = |node| latest.learners.iter().any(|learner| learner.node == node);
         let tested = DiskTest::check(latest, next, |node| match self.core.peer_row(node) {
+            Some((row, _)) if is_unfit(row.flags) && is_learner(node) => false,
             // The peer may have caught up to the slot without voting for it. But a value that it
             // accepted from an earlier leader does not count as a new write.
             Some((row, _)) => {
@@ -362,7 +390,18 @@ impl Running<'_> {
             let behind = self.core.commit_slot().0.saturating_sub(row.commit_slot.0);
             return Err(ReconfigurationError::NotCaughtUp { node, behind });
         }
-        tested
+        tested?;
+
+        // The disk of a replica whose state machine hangs still works.
+        for &Member { node, .. } in next.voters.iter().filter(|it| !latest.voters.contains(it)) {
+            if let Some((row, _)) = self.core.peer_row(node)
+                && row.applied_slot < to_apply
+            {
+                let behind = self.core.commit_slot().max(to_apply).0 - row.applied_slot.0;
+                return Err(ReconfigurationError::NotCaughtUp { node, behind });
+            }
+        }
+        Ok(())
     }
 
     /// Whether `member` is this replica or a connected peer, and still has the disk that `member`

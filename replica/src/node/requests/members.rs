@@ -125,6 +125,8 @@ pub(crate) struct DiskTest {
     /// The configuration that is to be changed, and the slot that the disks must have.
     begun: Option<(u64, Slot)>,
     asked_at: Nanos,
+    /// Like `begun`, but for the configuration's first test.
+    first: Option<(u64, Slot)>,
 }
 
 impl DiskTest {
@@ -133,6 +135,13 @@ impl DiskTest {
         let is_recent = now.since(std::mem::replace(&mut self.asked_at, now)) < DISK_TEST_LIFETIME;
         self.begun.take_if(|(id, _)| *id != configuration || !is_recent);
         self.begun.get_or_insert((configuration, last_slot.next())).1
+    }
+
+    /// The slot that a new voter must have applied, given the one that the disks must have. It does
+    /// not move when the test restarts, so that a busy learner reaches it however far it lags.
+    pub(crate) fn slot_to_apply(&mut self, configuration: u64, slot: Slot) -> Slot {
+        self.first.take_if(|(id, _)| *id != configuration);
+        self.first.get_or_insert((configuration, slot)).1
     }
 
     /// Checks that the new voters of `next`, and a quorum of all its voters, have that slot.
@@ -371,6 +380,13 @@ mod tests {
         let mut slot = |id, last, ms| test.slot(id, Slot(last), Nanos::from_millis(ms)).0;
         assert_eq!([slot(1, 10, 0), slot(1, 20, 1_500), slot(1, 30, 3_000)], [11; 3]);
         assert_eq!([slot(2, 40, 3_100), slot(2, 50, 9_000)], [41, 51]);
+    }
+
+    #[test]
+    fn slot_to_apply_outlasts_a_restart() {
+        let mut test = DiskTest::default();
+        let mut slot = |id, tested| test.slot_to_apply(id, Slot(tested)).0;
+        assert_eq!([slot(1, 11), slot(1, 51), slot(2, 61)], [11, 11, 61]);
     }
 
     #[test]

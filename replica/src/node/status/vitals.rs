@@ -20,6 +20,10 @@ pub(crate) struct Vitals {
     /// The replica's own bits of the application tag.
     pub(crate) tag: u32,
     pub(crate) is_directory_gone: bool,
+    /// Whether a fault of its own keeps the replica from serving. Its rows then ask the leader to
+    /// give it neither the leadership nor a vote (rules E9, C5). It still campaigns, because a bad
+    /// leader is better than none.
+    pub(crate) is_unfit: bool,
     /// Whether the other healthy voters are a majority by themselves.
     has_healthy_majority: bool,
     next_directory_check: Nanos,
@@ -47,6 +51,25 @@ pub(super) fn of_peer(flags: RowFlags) -> (bool, bool) {
     (flags.app_tag() & HEALTHY != 0, flags.app_tag() & CONNECTED != 0)
 }
 
+/// Whether the sender of a row cannot lead because of a problem, and not merely by choice.
+pub(crate) fn is_unfit(flags: RowFlags) -> bool {
+    flags.has(RowFlags::NOT_ELIGIBLE) && flags.app_tag() & HEALTHY == 0
+}
+
+/// Whether the replica's problem makes it unfit. Problems that a bad leader causes must not, or
+/// that leader would have no successor. The core already knows about outright failures.
+fn has_own_fault(status: &Status) -> bool {
+    use Problem::*;
+    match status.problem {
+        Some(DiskStalled { .. } | StateMachineSlow { .. } | FrontEndSlow { .. } | Restoring) => {
+            true
+        }
+        // Under heavy load, a new voter may be behind for as long as the load lasts.
+        Some(StateMachineBehind { .. }) => status.votes,
+        _ => false,
+    }
+}
+
 impl Parts {
     /// Updates the [`Vitals`] from a status that is about to be published.
     pub(super) fn check_vitals(&mut self, status: &Status) {
@@ -64,6 +87,8 @@ impl Parts {
 
         let vitals = &mut self.metrics.vitals;
         vitals.has_healthy_majority = has_healthy_majority(status);
+        vitals.is_unfit =
+            has_own_fault(status) || self.env.shared.health.find(Severity::NotReady).is_some();
         if std::mem::replace(&mut vitals.tag, tag) != tag {
             // The periodic checks send the tag, so a quiescent replica must not fall asleep yet.
             self.checked_at = Nanos(0);
