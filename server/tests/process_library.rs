@@ -167,7 +167,7 @@ fn every_command_needs_the_admin_secret() {
         &["backup", address, &backup],
     ] {
         let (code, printed) = service.command(words);
-        assert!(code != Some(0) && printed.contains("admin secret was refused"), "{printed}");
+        assert!(code == Some(2) && printed.contains("admin secret was refused"), "{printed}");
     }
     assert!(!fs::exists(backup).unwrap());
 }
@@ -182,6 +182,17 @@ fn transfer_reports_the_new_leader() {
     }
     let (code, printed) = service.command(&["transfer", "--to", "9", "--addr", service.admin(1)]);
     assert!(code == Some(1) && printed.contains("replica 9 is not a member"), "{printed}");
+}
+
+#[test]
+fn transfer_to_a_stopped_voter_is_refused() {
+    let mut service = Service::initialized();
+    service.run(&["transfer", "--to", "1"], 1);
+    service.stop(3);
+    service.await_status(1, 1, "It is NOT safe to stop another replica.");
+    let (code, printed) = service.command(&["transfer", "--to", "3", "--addr", service.admin(1)]);
+    assert!(code == Some(1) && printed.contains("replica 3 is not connected"), "{printed}");
+    assert!(!printed.contains("timed out"), "{printed}");
 }
 
 #[test]

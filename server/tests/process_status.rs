@@ -116,19 +116,32 @@ fn long_paused_replica_is_unreachable_and_catches_up_after_it_resumes() {
     let mut reports: Vec<Status> = cluster.reports().into_iter().flatten().collect();
     for report in &mut reports {
         report.commit_slot = Slot(5_000);
+        report.applied_slot = Slot(5_000);
         report.last_slot = Slot(5_000);
         for peer in &mut report.peers {
-            peer.commit_slot = Slot(3_000);
+            (peer.commit_slot, peer.applied_slot) = (Slot(3_000), Slot(3_000));
             peer.lag = peer.lag.map(|_| 2_000);
         }
     }
     assert!(!output_for(&reports).contains("2000"), "{}", output_for(&reports));
     for report in reports.iter_mut().filter(|report| report.node.0 == victim) {
-        report.commit_slot = Slot(3_500);
+        (report.commit_slot, report.applied_slot) = (Slot(3_500), Slot(3_500));
     }
     let printed = output_for(&reports);
     assert!(printed.contains(&format!("replica {victim} is 1500 slots behind")), "{printed}");
     assert_eq!(printed.matches("1500").count(), 2, "in the table too: {printed}");
+
+    // A replica whose state machine hangs has every slot, but still lags.
+    for report in &mut reports {
+        report.commit_slot = Slot(5_000);
+        report.peers.iter_mut().for_each(|peer| peer.lag = peer.lag.map(|_| 0));
+        report.ballot.round = 1_799_400_933_408;
+    }
+    let printed = output_for(&reports);
+    assert!(printed.contains(" 3500  1500 "), "{printed}");
+    // The long ballot of a restored cluster widens its column.
+    let column = |text: &str| printed.lines().find_map(|line| Some(line.find(text)? + text.len()));
+    assert_eq!(column(" commit"), column(" 5000"), "{printed}");
 }
 
 /// Waits for a table without problems. This needs polling because statuses lag slightly.

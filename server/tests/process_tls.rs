@@ -182,7 +182,7 @@ fn administrative_commands_use_tls() {
     });
 
     let output = quorate(&["status", "--addr", &addresses]);
-    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(output.status.code(), Some(2));
     let text_without = text(&output);
     assert!(text_without.contains("requires TLS: set QUORATE_TLS_CA=FILE"), "{text_without}");
     assert!(!text_without.contains("NO LEADER"), "{text_without}");

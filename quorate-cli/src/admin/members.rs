@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a replica works on one request. Between two of them, we report on the progress.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(4);
+/// The longest time from one request to the next, if a replica keeps turning them down at once.
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A learner that lags by at most this many slots counts as caught up. The leader allows twice as
@@ -205,20 +207,24 @@ fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
     }
     Ok(match peer.lag {
         Some(lag) if lag <= CAUGHT_UP_SLOTS => None,
-        Some(lag) => {
-            Some(format!("replica {node} is {} slots behind", slots_behind(leader, peer, lag)))
-        }
+        Some(_) => Some(format!("replica {node} is {} slots behind", slots_behind(leader, peer))),
         // Only the leader knows the lag, and it checks that before any promotion.
         None if leader.role != RoleName::Leader => None,
         None => Some(format!("the leader is not replicating to replica {node} yet")),
     })
 }
 
-/// The number of slots that `peer` is missing. `lag` alone would overstate it, because it counts
-/// missing votes under the current leader, and a peer that is catching up sends those long after it
-/// has received most of the values.
-fn slots_behind(leader: &Status, peer: &PeerStatus, lag: u64) -> u64 {
-    lag.min(leader.commit_slot.0.saturating_sub(peer.commit_slot.0))
+/// The number of committed slots that `peer` has not applied.
+fn slots_behind(leader: &Status, peer: &PeerStatus) -> u64 {
+    leader.commit_slot.0.saturating_sub(peer.applied_slot.0)
+}
+
+/// The ID and the problem of a learner that has one.
+fn learner_problem(status: &Status) -> Option<(NodeId, String)> {
+    let is_learner =
+        status.configuration.as_ref()?.learners.iter().any(|it| it.node == status.node);
+    let problem = status.problem.as_ref().filter(|it| is_learner && !it.is_warning())?;
+    Some((status.node, problem.to_string()))
 }
 
 /// A cluster whose members are being changed.
@@ -227,6 +233,8 @@ struct Client {
     cluster: Cluster,
     deadline: Instant,
     last_progress: Instant,
+    /// The problems that learners reported in the last poll.
+    learner_problems: Vec<(NodeId, String)>,
 }
 
 impl Client {
@@ -237,7 +245,7 @@ impl Client {
     fn at(cluster: Cluster, args: &MemberArgs) -> Self {
         let now = Instant::now();
         let deadline = now + args.timeout;
-        Self { cluster, deadline, last_progress: now }
+        Self { cluster, deadline, last_progress: now, learner_problems: Vec::new() }
     }
 
     /// Pauses between two polls.
@@ -268,6 +276,8 @@ impl Client {
             for status in polls.iter().filter_map(admin::Poll::reachable) {
                 self.learn_addresses(status);
             }
+            self.learner_problems =
+                polls.iter().filter_map(|poll| learner_problem(poll.reachable()?)).collect();
 
             if admin::leader(&polls).is_none() && self.cluster.addresses.len() > known {
                 continue;
@@ -289,6 +299,14 @@ impl Client {
                 admin::access_problem(&polls)
                     .unwrap_or_else(|| "no leader is responding; check `quorate status`".into())
             })?;
+        }
+    }
+
+    /// Adds what the learner `node` itself reports to the `reason` for waiting.
+    fn with_problem(&self, node: Option<NodeId>, reason: String) -> String {
+        match self.learner_problems.iter().find(|(learner, _)| Some(*learner) == node) {
+            Some((node, problem)) => format!("{reason}. Replica {node} reports: {problem}"),
+            None => reason,
         }
     }
 
@@ -323,6 +341,7 @@ impl Client {
             let missing = applied.filter(|applied| *applied < chosen);
             let missing = missing.map(|at| format!("replica {node} is at slot {at} of {chosen}"));
             let Some(reason) = obstacle(&leader, node)?.or(missing) else { return Ok(()) };
+            let reason = self.with_problem(Some(node), reason);
             self.wait(|| reason)?;
         }
     }
@@ -330,6 +349,7 @@ impl Client {
     /// Retries the request for `goal` until it is reached, and returns the finalized configuration.
     fn change(&mut self, goal: &MemberChange) -> Result<Configuration> {
         let mut has_joined = false;
+        let mut retry_interval = POLL_INTERVAL;
         loop {
             let (address, leader, members) = self.leader()?;
             if let MemberChange::Learner(new)
@@ -359,7 +379,9 @@ impl Client {
             }
 
             let request = Request::ChangeMember(goal.clone());
+            let sent_at = Instant::now();
             let reply = self.cluster.access.request(&address, &request, CHANGE_TIME_MAX);
+            let was_turned_down = sent_at.elapsed() < CHANGE_TIME_MAX / 2;
             let (is_unchanged, reason) = match reply {
                 // A leader that removes itself replies before its successor has finalized the
                 // change.
@@ -379,11 +401,21 @@ impl Client {
             // The leader's status explains a new member's progress better than the reply does.
             let (_, leader, _) = self.leader()?;
             let explained = goal.staying().map(|at| obstacle(&leader, at.node)).transpose()?;
-            match explained.flatten() {
+            let reason = match explained.flatten() {
                 // The voter is connected and still has the disk recorded in the configuration.
                 None if is_unchanged => return self.finalized(0),
-                explained => self.wait(|| explained.unwrap_or(reason))?,
-            }
+                None => reason,
+                Some(explained) if was_turned_down => format!("{reason}. Also, {explained}"),
+                Some(explained) => explained,
+            };
+            let reason = self.with_problem(goal.staying().map(|at| at.node), reason);
+            self.wait(|| reason)?;
+
+            // Each round costs every replica several handshakes, so many waiting commands could
+            // keep the replicas too busy to answer anybody.
+            let retry_at = self.deadline.min(sent_at + retry_interval);
+            std::thread::sleep(retry_at.saturating_duration_since(Instant::now()));
+            retry_interval = RETRY_INTERVAL_MAX.min(2 * retry_interval);
         }
     }
 }
@@ -560,5 +592,5 @@ fn progress(status: &Status, node: NodeId) -> String {
     if !peer.link.data_up {
         return "not connected".to_owned();
     }
-    peer.lag.map_or("-".to_owned(), |lag| slots_behind(status, peer, lag).to_string())
+    peer.lag.map_or("-".to_owned(), |_| slots_behind(status, peer).to_string())
 }

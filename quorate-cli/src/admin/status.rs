@@ -2,12 +2,14 @@
 //! them.
 
 mod snapshots;
+mod table;
+
+pub(crate) use table::lag;
+pub use table::text;
 
 use crate::admin::{self, AdminError, Cluster, Poll};
 use crate::arguments::{Requirement, StatusArgs};
-use crate::output::or_dash;
 use anyhow::{Result, bail};
-use bytesize::ByteSize;
 use quorate::NodeId;
 use quorate::options::Durability;
 use quorate::status::{self, PeerStatus, Problem, Status};
@@ -39,6 +41,11 @@ pub fn run(args: &StatusArgs) -> Result<ExitCode> {
         if args.stages {
             print!("\n{}", stages(&polls));
         }
+    }
+
+    // If we were turned away wherever we got an answer, we know nothing about the cluster.
+    if admin::rejection(&polls).is_some() && polls.iter().all(|poll| poll.status.is_err()) {
+        return Ok(ExitCode::from(2));
     }
 
     let report = Report::new(&polls);
@@ -180,41 +187,6 @@ fn json(polls: &[Poll]) -> String {
     serde_json::to_string_pretty(&entries).unwrap_or_default()
 }
 
-/// The table, and below it the problems.
-#[must_use]
-pub fn text(polls: &[Poll]) -> String {
-    let width = admin::column_width(polls.iter().map(|poll| &poll.address));
-    let mut out = String::new();
-    // Writing to a string cannot fail.
-    let _ = writeln!(
-        out,
-        "{:<width$} {:>4} {:<9} {:<7} {:>7} {:>10} {:>10} {:>5} {:>9} {:>10}  storage   transport",
-        "address", "node", "role", "version", "ballot", "commit", "applied", "lag", "keys", "data"
-    );
-    let leader = admin::leader(polls).map(|(_, status)| status);
-    let newest = admin::newest(polls);
-    for poll in polls {
-        let _ = match &poll.status {
-            Ok(status) => writeln!(out, "{:<width$} {}", poll.address, row(status, leader)),
-            // A configuration file may still list a replica that was removed and shut down.
-            Err(error) if !is_member(poll, newest) => {
-                writeln!(out, "{:<width$}    - not the address of a member: {error}", poll.address)
-            }
-            Err(error) if error.is_rejection() => {
-                writeln!(out, "{:<width$}    - no access (see below)", poll.address)
-            }
-            Err(error @ (AdminError::NotAReplica | AdminError::Reply(_))) => {
-                writeln!(out, "{:<width$}    - {error}", poll.address)
-            }
-            Err(error) => writeln!(out, "{:<width$}    - unreachable: {error}", poll.address),
-        };
-    }
-
-    out.push('\n');
-    out.push_str(&findings(polls));
-    out
-}
-
 /// The latency of recent writes at the leader, broken down by stage in chronological order.
 pub(crate) fn stages(polls: &[Poll]) -> String {
     let leader = admin::leader(polls).map(|(_, status)| status);
@@ -330,44 +302,6 @@ fn encryption(polls: &[Poll]) -> Option<String> {
         count if count == all.len() => "The links between replicas are not encrypted.\n".into(),
         _ => format!("The links between replicas are encrypted, except {}.\n", pairs.join(", ")),
     })
-}
-
-/// How many slots the replica is behind the leader. `None` for the leader.
-pub(crate) fn lag(status: &Status, leader: &Status) -> Option<u64> {
-    let peer = leader.peers.iter().find(|peer| peer.node == status.node)?;
-    Some(peer.lag?.min(leader.last_slot.0.saturating_sub(status.commit_slot.0)))
-}
-
-/// A row of the table, without the address.
-fn row(status: &status::Report, leader: Option<&Status>) -> String {
-    let lag = or_dash(leader.and_then(|leader| lag(status, leader)));
-    let mut peers = leader.iter().flat_map(|leader| &leader.peers);
-    let is_passive = peers.any(|peer| peer.node == status.node && peer.passive);
-    let passive = if is_passive { " (passive follower)" } else { "" };
-
-    format!(
-        "{:>4} {:<9} {:<7} {:>7} {:>10} {:>10} {lag:>5} {:>9} {:>10}  {:<8}  {}{passive}",
-        status.node.0,
-        status.role.to_string(),
-        status.server.version,
-        status.ballot.to_string(),
-        status.commit_slot.0,
-        status.applied_slot.0,
-        or_dash(status.server.keys),
-        or_dash(status.server.data_bytes.map(ByteSize)),
-        status.storage_backend.to_string(),
-        transports(status),
-    )
-}
-
-/// The transports that this replica is using now, such as `rdma`, or `rdma+tcp` after a partial
-/// fallback.
-fn transports(status: &Status) -> String {
-    let links = status.peers.iter().map(|peer| &peer.link);
-    let channels =
-        links.flat_map(|it| [(it.data_up, it.transport), (it.control_up, it.control_transport)]);
-    let names: BTreeSet<_> = channels.filter_map(|(is_up, name)| is_up.then_some(name)).collect();
-    if names.is_empty() { "-".into() } else { Vec::from_iter(names).join("+") }
 }
 
 /// The active application version and the next step of an upgrade, if one is in progress.

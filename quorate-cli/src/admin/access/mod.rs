@@ -19,6 +19,8 @@ use std::time::Duration;
 /// Timeout for connecting, for each write, and for optional replies. It is short so that one frozen
 /// replica does not delay the report on the others.
 const TIMEOUT: Duration = Duration::from_millis(1_000);
+/// Added to the timeout of a poll at an admin port, whose handshake takes several round trips.
+const HANDSHAKE_MARGIN: Duration = Duration::from_millis(1_000);
 /// Timeout for a reply that the command needs in order to succeed. It allows for a busy host, and
 /// for the grace period and the activation that come on top of the timeout of `init`.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -111,6 +113,7 @@ impl Access {
         let json = match &self.carrier {
             Carrier::AdminPort(secret) => {
                 let runtime = port::runtime()?;
+                let patience = patience + HANDSHAKE_MARGIN;
                 let outcome = port::call(&runtime, address, secret, request, patience, patience)?;
                 match outcome.map_err(failed)? {
                     Reply::Status(status) => serde_json::to_value(status),
@@ -165,6 +168,11 @@ impl Access {
             Carrier::AdminPort(_) => "admin",
             Carrier::Redis(_) => "client",
         }
+    }
+
+    /// Whether the replicas are known to be the Redis server's.
+    pub(crate) fn is_server(&self) -> bool {
+        matches!(self.carrier, Carrier::Redis(_))
     }
 
     /// Appended to errors that don't say what to check.
