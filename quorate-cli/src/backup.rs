@@ -161,10 +161,18 @@ fn fetch_from_any<'a>(
             }
             Err(error) if number > 1 && number == addresses.len() && !output.has_failed => {
                 tracing::warn!("{error:#}");
+                let replay = "`quorate replay DIR --merge OTHER_DIR --export FILE`";
+                let export = match cluster.access.is_server() {
+                    true => format!("use {replay} instead"),
+                    false => {
+                        "export a backup from their data directories: see \"Your own service\" \
+                              in the manual's page \"Back up and restore\""
+                            .into()
+                    }
+                };
                 bail!(
                     "none of the {number} replicas could provide one. Run `quorate status` to see \
-                     why. If a majority is down, stop the rest and use \
-                     `quorate replay DIR --merge OTHER_DIR --export FILE` instead"
+                     why. If a majority is down, stop the rest and {export}"
                 );
             }
             Err(error) => return Err(error),

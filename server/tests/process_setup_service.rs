@@ -79,6 +79,33 @@ fn generated_files_serve_a_remote_client() {
 }
 
 #[test]
+fn restore_names_the_application() {
+    let site = Site::new();
+    site.generate();
+    let start = |node| Builder::from_file(site.config(node)).unwrap().start(Echo).unwrap();
+    let replicas = [1, 2, 3].map(start);
+    site.run("init").unwrap();
+    site.run("backup echo.backup").unwrap();
+    drop(replicas);
+    let advice = site.run("backup other.backup").unwrap_err();
+    assert!(advice.contains("Your own service") && !advice.contains("quorate replay"), "{advice}");
+
+    let restore = |file: &str, service: &str| {
+        let directory = format!("{file}-{service}");
+        site.run(&format!("setup --dir {directory} --service {service} localhost:7001")).unwrap();
+        site.run(&format!("restore {file} --config {directory}/localhost_7001/replica.toml"))
+    };
+    let printed = restore("echo.backup", "echo").unwrap();
+    assert!(printed.contains("a backup of `Echo`") && !printed.contains("Warning"), "{printed}");
+    let printed = restore("echo.backup", "ledger").unwrap();
+    assert!(printed.contains("is for the service `ledger`. If that is another"), "{printed}");
+
+    fs::write(site.root.path().join("dump.rdb"), b"REDIS0009\xff\0\0\0\0\0\0\0\0").unwrap();
+    let printed = restore("dump.rdb", "ledger").unwrap_err();
+    assert!(printed.contains("dump.rdb was not restored: it contains Redis data"), "{printed}");
+}
+
+#[test]
 fn later_runs_keep_own_sections() {
     let site = Site::new();
     site.generate();

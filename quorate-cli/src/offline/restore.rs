@@ -45,8 +45,25 @@ pub fn run(args: &RestoreArgs, mut input: Input) -> Result<ExitCode> {
     backup::restore(&mut input, &members).context(failed)?;
     let summary = Summary { source, keys: None, bytes: u64::MAX - input.limit() };
     print(&format!("restored {summary}, in {:.1} s\n", started.elapsed().as_secs_f64()));
+    print(&format!("It is a backup of {}.\n", escape(&application.to_string())));
+    let mut services = configs.iter().filter_map(|config| config.replica.service.as_deref());
+    if let Some(service) = services.find(|it| !may_be_same(it, application.name())) {
+        print(&format!(
+            "Warning: the configuration is for the service `{}`. If that is another application, \
+             it will refuse to start: empty the data directory, and restore its own backup.\n",
+            escape(service)
+        ));
+    }
     print_next_steps(&configs);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether a service's name resembles an application's, or either is unknown. `service` is only a
+/// label that the operator has chosen, so a difference is no reason to refuse a restore.
+fn may_be_same(service: &str, application: &str) -> bool {
+    let [service, application] = [service, application]
+        .map(|name| name.to_lowercase().replace(|it: char| !it.is_alphanumeric(), ""));
+    service.contains(&application) || application.contains(&service)
 }
 
 /// The replicas to restore into.

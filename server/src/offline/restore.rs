@@ -7,12 +7,11 @@ use quorate::{Builder, random};
 use quorate_cli::arguments::RestoreArgs;
 use quorate_cli::backup::Summary;
 use quorate_cli::backup_file::Tee;
-use quorate_cli::config::Config;
-use quorate_cli::config::memory;
+use quorate_cli::config::{Config, memory};
 use quorate_cli::local::cluster_directory::ClusterDirectory;
 use quorate_cli::local::manifest::{self, Manifest};
 use quorate_cli::offline::restore::{self, Input, print};
-use quorate_cli::output::quantity;
+use quorate_cli::output::{escape, quantity};
 use quorate_cli::progress::megabytes;
 use quorate_cli::shell::quoted;
 use quorate_machine::checkpoint_view;
@@ -39,6 +38,18 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
         return restore::run(args, input);
     }
 
+    // A pipe can only be read once.
+    for path in args.config.iter().filter(|path| path.is_file()) {
+        if let Some(service) = Config::read_as_meant(path)?.common.replica.service {
+            bail!(
+                "{}: it contains Redis data, but {} is for the service `{}`. Use a backup of that \
+                 service, or the Redis server's configuration file",
+                input.failure(),
+                path.display(),
+                escape(&service)
+            );
+        }
+    }
     let configs = args.config.iter().map(|path| Config::read(path));
     let configs = configs.collect::<Result<Vec<_>>>()?;
     restore(args, input, &configs)?;
