@@ -156,6 +156,38 @@ fn idle_connections_do_not_lock_out_the_operator() {
 }
 
 #[test]
+fn full_port_still_reports() {
+    // Its peers never start, so each `Init` keeps its place.
+    let builder = builder(1, &loopback_addresses(3)).admin("127.0.0.1:0", OF_OPERATORS);
+    let replica = builder.start(Counter::default()).unwrap();
+    let address = replica.admin_address().unwrap();
+    let is_full = || {
+        let error = ask(&replica, &Request::ResetTime).unwrap_err();
+        error.to_string().contains("limit of 32 requests")
+    };
+    for _ in 0..32 {
+        std::thread::spawn(move || {
+            call(address, OF_OPERATORS, &Request::Init { skip_grace: true })
+        });
+        is_full();
+    }
+    until("the limit", is_full);
+    for request in [Request::Status, Request::Health] {
+        assert!(matches!(ask(&replica, &request), Ok(Reply::Status(_))), "{request:?}");
+    }
+}
+
+#[test]
+fn promotion_of_an_outsider_names_the_cause() {
+    let replicas = start(1);
+    init(&replicas);
+    let (node, peer, client) = (NodeId(7), String::new(), String::new());
+    let goal = MemberChange::Voter(quorate::members::Address { node, peer, client });
+    let error = ask(&replicas[0], &Request::ChangeMember(goal)).unwrap_err();
+    assert!(error.to_string().contains("replica 7 is not a member"), "{error}");
+}
+
+#[test]
 fn status_lists_the_admin_addresses() {
     let replicas = start(3);
     init(&replicas);
@@ -210,7 +242,7 @@ fn follower_reports_the_refusal_of_the_leader() {
     let follower = replicas.iter().find(|it| usize::from(it.status().node.0) != leader + 1);
     until("the leader's reason", || {
         let error = ask(follower.unwrap(), &Request::Transfer { to: Some(to) }).unwrap_err();
-        matches!(error, Error::TryAgain(reason) if reason.contains(&format!("replica {to} ")))
+        matches!(error, Error::Rejected(it) if it.contains(&format!("{to} is not connected")))
     });
 }
 

@@ -236,6 +236,10 @@ impl BoundPort {
     }
 }
 
+fn is_report(request: &Request) -> bool {
+    matches!(request, Request::Status | Request::Health)
+}
+
 /// Receives a connection's request, and starts a task that answers it.
 async fn greet(mut connection: Connection, peer: SocketAddr, shared: Arc<Shared>) {
     let login = connection.login_flag();
@@ -253,13 +257,17 @@ async fn greet(mut connection: Connection, peer: SocketAddr, shared: Arc<Shared>
     login.set(true);
 
     let Ok(place) = Arc::clone(&shared.places).try_acquire_owned() else {
-        call.request = Err(Error::TryAgain(format!(
-            "the admin port has reached its limit of {CONNECTIONS_MAX} requests in progress"
-        )));
+        // An operator must still see what is going on. These requests are brief, and count as
+        // pending logins until they are answered.
+        if !call.request.as_ref().is_ok_and(|it| is_report(&it.request)) {
+            call.request = Err(Error::TryAgain(format!(
+                "the admin port has reached its limit of {CONNECTIONS_MAX} requests in progress"
+            )));
+        }
         return drop(call.answer(|envelope| shared.perform(envelope)).await);
     };
     if let Ok(Envelope { request, .. }) = &call.request
-        && !matches!(request, Request::Status | Request::Health)
+        && !is_report(request)
     {
         tracing::info!(%peer, ?request, "admin request");
     }
