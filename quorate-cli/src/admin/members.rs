@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a replica works on one request. Between two of them, we report on the progress.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(4);
-/// The longest time from one request to the next, if a replica keeps turning them down at once.
-const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// The longest pause for replicas that turn requests down at once, or are too busy to reply.
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(4);
 /// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A learner that lags by at most this many slots counts as caught up. The leader allows twice as
@@ -266,6 +266,10 @@ impl Client {
         Ok(())
     }
 
+    fn sleep_until(&self, time: Instant) {
+        std::thread::sleep(self.deadline.min(time).saturating_duration_since(Instant::now()));
+    }
+
     /// Waits for a leader. Returns the address, the status and the configuration of the
     /// [replica to ask](admin::coordinator).
     fn leader(&mut self) -> Result<(String, Status, Configuration)> {
@@ -299,6 +303,12 @@ impl Client {
                 admin::access_problem(&polls)
                     .unwrap_or_else(|| "no leader is responding; check `quorate status`".into())
             })?;
+            // A busy replica still works through the handshakes that we have abandoned.
+            if polls.iter().all(|poll| poll.status.is_err())
+                && polls.iter().any(|poll| matches!(poll.status, Err(AdminError::NoReply(_))))
+            {
+                self.sleep_until(Instant::now() + RETRY_INTERVAL_MAX);
+            }
         }
     }
 
@@ -399,7 +409,7 @@ impl Client {
             };
 
             // The leader's status explains a new member's progress better than the reply does.
-            let (_, leader, _) = self.leader()?;
+            let leader = if was_turned_down { leader } else { self.leader()?.1 };
             let explained = goal.staying().map(|at| obstacle(&leader, at.node)).transpose()?;
             let reason = match explained.flatten() {
                 // The voter is connected and still has the disk recorded in the configuration.
@@ -413,9 +423,8 @@ impl Client {
 
             // Each round costs every replica several handshakes, so many waiting commands could
             // keep the replicas too busy to answer anybody.
-            let retry_at = self.deadline.min(sent_at + retry_interval);
-            std::thread::sleep(retry_at.saturating_duration_since(Instant::now()));
-            retry_interval = RETRY_INTERVAL_MAX.min(2 * retry_interval);
+            self.sleep_until(sent_at + retry_interval);
+            retry_interval = RETRY_INTERVAL_MAX.min(4 * retry_interval);
         }
     }
 }

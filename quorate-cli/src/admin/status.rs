@@ -410,6 +410,14 @@ fn has_problem(poll: &Poll) -> bool {
     problem.is_some_and(|problem| !problem.is_warning())
 }
 
+/// Whether another replica has heard from the polled one while we were waiting for it.
+fn is_heard(poll: &Poll, polls: &[Poll]) -> bool {
+    polls.iter().filter_map(Poll::reachable).any(|status| {
+        let peer = status.peers.iter().find(|peer| Some(peer.node) == poll.member_in(status));
+        peer.is_some_and(|peer| peer.healthy && peer.last_contact_ms.is_some_and(|age| age < 500))
+    })
+}
+
 /// Why a member is unreachable, or the problem that it reports.
 fn member_problem(poll: &Poll, polls: &[Poll]) -> Option<String> {
     Some(match poll.status.as_deref() {
@@ -426,6 +434,14 @@ fn member_problem(poll: &Poll, polls: &[Poll]) -> Option<String> {
             poll.address
         ),
         Ok(status) => reason(poll, status),
+        Err(AdminError::NoReply(_)) if !poll.access.is_server() && is_heard(poll, polls) => {
+            format!(
+                "{} did not answer in time, but its peers see a healthy replica. Its admin port is \
+             busy or its host is overloaded: stop any `quorate` commands that are waiting (the \
+             port takes 32 at a time), and try again",
+                poll.address
+            )
+        }
         Err(error @ (AdminError::Io(_) | AdminError::NoReply(_))) => {
             let commits = polls.iter().filter_map(Poll::verdict).any(|verdict| verdict.ready);
             let others = if commits { ". The other replicas continue without it" } else { "" };
