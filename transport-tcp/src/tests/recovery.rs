@@ -137,7 +137,7 @@ fn news_needs_the_credentials() {
 /// The same CA may sign the certificates of clients.
 #[test]
 fn news_needs_a_members_certificate() {
-    for address in [None, Some("127.0.0.9:0")] {
+    for address in [None, Some("127.0.0.9:1")] {
         let (mut old, mut new) = pair([A, B], &certificate(REPLICA), &certificate(REPLICA));
         if let Some(address) = address {
             old.transport.add_peer(B, address).unwrap();

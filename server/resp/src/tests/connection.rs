@@ -60,8 +60,8 @@ async fn a_membership_change_replies_in_order_and_is_no_part_of_a_transaction() 
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
     c.send(b"SET k 1\r\nQUORATE MEMBERS \"remove 2\"\r\nGET k\r\n").await;
-    c.expect("+OK\r\n-ERR this command is only available on a replicated server\r\n$1\r\n1\r\n")
-        .await;
+    c.expect("+OK\r\n-REJECTED this command is only available on a replicated server\r\n").await;
+    c.expect("$1\r\n1\r\n").await;
 
     c.send(b"MULTI\r\nQUORATE MEMBERS x\r\nEXEC\r\n").await;
     c.expect("+OK\r\n-ERR Command not allowed inside a transaction\r\n").await;
