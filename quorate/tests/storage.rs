@@ -446,7 +446,7 @@ fn a_learner_whose_storage_has_failed_does_not_replace_a_voter() {
     storage_failure(&learner);
 
     let failure = outcome(replacing).unwrap_err();
-    assert!(failure.to_string().contains("its state machine has failed"), "{failure}");
+    assert!(failure.to_string().contains("is stalled or has failed"), "{failure}");
 }
 
 #[test]
