@@ -323,6 +323,18 @@ fn transfer_to_a_suspended_replica_names_it() {
 }
 
 #[test]
+fn a_transfer_can_directly_follow_another() {
+    let cluster = Cluster::start("members-transfers", "file");
+    cluster.leader();
+    cluster.converged();
+    let addresses = cluster.addresses().join(",");
+    for to in ["1", "1", "2", "2", "3", "3"].repeat(4) {
+        let output = process::quorate(&["transfer", "--to", to, "--addr", &addresses]);
+        assert!(output.status.success(), "{}", text(&output));
+    }
+}
+
+#[test]
 fn transfer_to_a_non_member_fails_immediately() {
     let mut cluster = Cluster::start("members-unknown", "file");
     let mut command = std::process::Command::new(process::QUORATE);

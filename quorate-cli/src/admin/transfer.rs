@@ -41,7 +41,7 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
                     eprintln!("error: {reason}{}", explain_refusal(&polls, to));
                     return Ok(ExitCode::from(1));
                 }
-                Err(AdminError::Failed(Error::NotLeader(_))) if admin::leader(&polls).is_none() => {
+                Err(AdminError::Failed(Error::NotLeader(node))) if !has_answered(&polls, node) => {
                     bail!("{}", admin::missing_leader(&polls))
                 }
                 Err(

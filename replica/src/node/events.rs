@@ -117,6 +117,8 @@ impl Running<'_> {
 
     #[cold]
     fn on_notice(&mut self, notice: Notice) -> Option<Notification> {
+        self.parts.metrics.has_leader_changed |=
+            matches!(notice, Notice::Leading(_) | Notice::SteppedDown(..) | Notice::Following(_));
         match notice {
             Notice::Leading(ballot) => {
                 tracing::info!(%ballot, "elected leader");

@@ -46,6 +46,9 @@ pub(crate) struct Metrics {
     /// The problem in the last published status, and the time of that status.
     pub(crate) problem: Option<Problem>,
     reported_at: Nanos,
+    /// Whether the published status names an old role or leader. An operator's next command relies
+    /// on those, so they must not wait for the interval.
+    pub(crate) has_leader_changed: bool,
 }
 
 /// The progress of the commit slot, as sampled for each status.
@@ -75,7 +78,9 @@ impl Metrics {
     #[inline]
     fn is_report_due(&self, now: Nanos, busy: bool) -> bool {
         let age_max = if busy { REPORT_AGE_MAX } else { REPORT_INTERVAL };
-        now.since(self.reported_at) >= age_max || self.counters.steps <= 1
+        now.since(self.reported_at) >= age_max
+            || self.counters.steps <= 1
+            || self.has_leader_changed
     }
 
     /// Whether the published status will be up to date as of `now` after this iteration, even if
@@ -96,6 +101,7 @@ impl Metrics {
             proposed: VecDeque::new(),
             problem: None,
             reported_at: Nanos(0),
+            has_leader_changed: false,
         }
     }
 
@@ -206,6 +212,7 @@ impl Node {
     pub(crate) fn publish_status(&mut self) {
         let now = self.parts.env.now();
         let before = std::mem::replace(&mut self.parts.metrics.reported_at, now);
+        self.parts.metrics.has_leader_changed = false;
         if let Some(core) = self.phase.core() {
             self.parts.metrics.commits.sample(core, before, now);
             if self.parts.checkpoints.is_restoring() || self.parts.application.has_failed() {
