@@ -98,7 +98,7 @@ fn restore_names_the_application() {
     let printed = restore("echo.backup", "echo").unwrap();
     assert!(printed.contains("a backup of `Echo`") && !printed.contains("Warning"), "{printed}");
     let printed = restore("echo.backup", "ledger").unwrap();
-    assert!(printed.contains("is for the service `ledger`. If that is another"), "{printed}");
+    assert!(printed.contains("is for the service `ledger`. If this backup is"), "{printed}");
 
     fs::write(site.root.path().join("dump.rdb"), b"REDIS0009\xff\0\0\0\0\0\0\0\0").unwrap();
     let printed = restore("dump.rdb", "ledger").unwrap_err();

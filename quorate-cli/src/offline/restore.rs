@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
-/// Restores a library service's backup into the directories of the replicas in `--config`. Whether
-/// the service can decode the state only shows when it starts.
+/// Restores a library service's backup into the directories of the replicas in `--config`. Only the
+/// service can decode the state, so that is not checked until it starts.
 ///
 /// # Errors
 /// If the backup is corrupt or incomplete, or a directory is not empty. In that case nothing is
@@ -49,8 +49,9 @@ pub fn run(args: &RestoreArgs, mut input: Input) -> Result<ExitCode> {
     let mut services = configs.iter().filter_map(|config| config.replica.service.as_deref());
     if let Some(service) = services.find(|it| !may_be_same(it, application.name())) {
         print(&format!(
-            "Warning: the configuration is for the service `{}`. If that is another application, \
-             it will refuse to start: empty the data directory, and restore its own backup.\n",
+            "Warning: the configuration is for the service `{}`. If this backup is from \
+             another application, the service will refuse to start. In that case, empty the data \
+             directory and restore a backup of that service.\n",
             escape(service)
         ));
     }
@@ -113,7 +114,7 @@ impl Input {
         Ok(Self { path: path.into(), file, start })
     }
 
-    /// The first bytes, which tell the format.
+    /// The first bytes of the file, which identify its format.
     #[must_use]
     pub fn start(&self) -> &[u8] {
         &self.start

@@ -94,11 +94,11 @@ impl RdmaTransport {
     /// Opens the device that has our address, unless it is already open.
     pub(super) fn reopen_device(&mut self, now: Instant) {
         if self.adapter().is_some_and(Adapter::has_lost_address) {
-            // We don't read a closed device's events, so a reset during the fences would go
-            // unnoticed. Count one to be safe.
+            // We don't read a closed device's events, so we would miss a reset while a fence is
+            // pending. Assume that there was one.
             self.device_resets += 1;
-            let reason = "this replica's IP address has moved to another RDMA device, which it \
-                          will switch to automatically";
+            let reason = "this replica's IP address has moved to another RDMA device. The replica \
+                          will switch to that device automatically";
             self.close_device(reason, now);
         }
         if !self.hardware.reopen(&self.tasks, now) {

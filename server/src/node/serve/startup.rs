@@ -60,7 +60,7 @@ pub(super) async fn start(
         outage_timeout: config.client.outage_timeout.unwrap_or(quorate_cli::config::OUTAGE_TIMEOUT),
     };
     let builder = replica_builder(config, settings)?;
-    // Opening the log can take minutes, in which the file may change.
+    // Read the secret first, so that a change is noticed even if opening the log takes minutes.
     let secret = config.replica.secret_file.as_ref().and_then(|file| read_secret(file).ok());
     let replica = builder.start(machine)?;
     let handle = replica.handle();
