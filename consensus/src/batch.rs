@@ -2,7 +2,7 @@
 //! groups of commands.
 //!
 //! ```text
-//! batch   = timestamp_ms u64, group*
+//! batch   = timestamp u64, group*                         (see `Stamp`)
 //! group   = session u64, first_sequence u64, acknowledged_below u64, deadline_ms u64,
 //!           count u32, length u32, command*               (`count` times, `length` bytes in total)
 //! command = length varint (LEB128), bytes
@@ -24,7 +24,7 @@
 //! use 1152 bytes, 1.13 times their size. With the `file` storage backend, each sync is also
 //! rounded up to 4096 bytes.
 
-use crate::Nanos;
+use crate::{Nanos, Slot};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Length of a batch header.
@@ -236,6 +236,72 @@ pub enum SessionCommand {
         /// The ID of the session.
         session: u64,
     },
+    /// Counts as a use of a session, and acknowledges replies, for a client without commands to
+    /// send. It has no effect before [`PROTOCOL_SESSIONS`](crate::PROTOCOL_SESSIONS).
+    Renew {
+        /// The ID of the session.
+        session: u64,
+        /// The replies below this sequence number can be dropped.
+        acknowledged_below: u64,
+    },
+}
+
+/// Opens a named session (rule S19). It is sent in a [`CONTROL_SESSION`] group, which the replica
+/// builds, because only the replica knows the principal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OpenNamed<'a> {
+    /// The random ID of the session, not 0. Only its client and the replicas know it.
+    pub session: u64,
+    /// The time to live.
+    pub ttl_ms: u64,
+    /// A slot that was committed after the client was asked to open the session. Of two sessions
+    /// with one name, the one with the later slot wins, however long its rival was in transit.
+    pub after: Slot,
+    /// The session's name.
+    pub name: &'a str,
+    /// The name in the client's certificate.
+    pub principal: Option<&'a str>,
+}
+
+impl<'a> OpenNamed<'a> {
+    const TAG: u8 = 10;
+
+    /// Appends the content of its item.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(Self::TAG);
+        out.put_u64_le(self.session);
+        out.put_u64_le(self.ttl_ms);
+        out.put_u64_le(self.after.0);
+        put_item(out, self.name.as_bytes());
+        if let Some(principal) = self.principal {
+            put_item(out, principal.as_bytes());
+        }
+    }
+
+    /// Encodes a group that contains only this command.
+    #[must_use]
+    pub fn to_group(&self) -> Bytes {
+        let (mut command, mut item) = (BytesMut::new(), BytesMut::new());
+        self.encode(&mut command);
+        put_item(&mut item, &command);
+        control_group(&item)
+    }
+
+    /// Decodes an item's content. Returns `None` if it is not this command.
+    #[must_use]
+    pub fn decode(item: &'a [u8]) -> Option<Self> {
+        let mut rest = item.strip_prefix(&[Self::TAG])?;
+        let session = rest.try_get_u64_le().ok()?;
+        let ttl_ms = rest.try_get_u64_le().ok()?;
+        let after = Slot(rest.try_get_u64_le().ok()?);
+        let name = take_text(&mut rest)?;
+        let principal = if rest.is_empty() { None } else { Some(take_text(&mut rest)?) };
+        rest.is_empty().then_some(Self { session, ttl_ms, after, name, principal })
+    }
+}
+
+fn take_text<'a>(bytes: &mut &'a [u8]) -> Option<&'a str> {
+    str::from_utf8(take_item(bytes)?).ok()
 }
 
 /// The first command in a cluster that took over another cluster's state through a restore or a
@@ -427,6 +493,14 @@ fn control_group(item: &[u8]) -> Bytes {
 }
 
 impl SessionCommand {
+    /// The session that the command is about.
+    #[must_use]
+    pub fn session(&self) -> u64 {
+        let (Self::Open { session, .. } | Self::Close { session } | Self::Renew { session, .. }) =
+            *self;
+        session
+    }
+
     /// Appends the command as an item of a group.
     pub fn encode(&self, out: &mut BytesMut) {
         match *self {
@@ -444,6 +518,11 @@ impl SessionCommand {
                 out.put_u8(9);
                 out.put_u8(2);
                 out.put_u64_le(session);
+            }
+            Self::Renew { session, acknowledged_below } => {
+                out.put_slice(&[17, 9]);
+                out.put_u64_le(session);
+                out.put_u64_le(acknowledged_below);
             }
         }
     }
@@ -477,6 +556,11 @@ impl SessionCommand {
             (2, 9) => {
                 item.advance(1);
                 Some(Self::Close { session: item.get_u64_le() })
+            }
+            (9, 17) => {
+                item.advance(1);
+                let session = item.get_u64_le();
+                Some(Self::Renew { session, acknowledged_below: item.get_u64_le() })
             }
             _ => None,
         }
@@ -530,6 +614,7 @@ mod tests {
             SessionCommand::Open { session: 9, owner: 3, idle_ms: 0 },
             SessionCommand::Open { session: 9, owner: 0, idle_ms: 60_000 },
             SessionCommand::Close { session: 4 },
+            SessionCommand::Renew { session: 4, acknowledged_below: 2 },
         ] {
             let mut out = BytesMut::new();
             command.encode(&mut out);

@@ -88,6 +88,7 @@ mod role;
 mod serialize;
 pub mod session;
 mod settings;
+mod stamp;
 pub mod trace;
 mod types;
 mod version;
@@ -106,5 +107,8 @@ pub use paxos::{
 pub use payload::{Payload, ReplyPayload};
 pub use role::RoleName;
 pub use settings::Settings;
+pub use stamp::Stamp;
 pub use types::{Ballot, Entry, FirstRound, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};
-pub use version::{PROTOCOL_FIRST, PROTOCOL_NAMED_DATA, PROTOCOL_NEWEST, Versions};
+pub use version::{
+    PROTOCOL_FIRST, PROTOCOL_NAMED_DATA, PROTOCOL_NEWEST, PROTOCOL_SESSIONS, Versions,
+};

@@ -31,21 +31,19 @@
 //! unnecessary, but would delay each client's first command.
 
 mod image;
+mod limits;
+mod named;
+
+pub use limits::{CLIENT_SESSIONS_MAX, CLOSED_MAX, SESSIONS_MAX, TABLE_BYTES_MAX};
+pub use named::{Ended, NAME_BYTES_MAX, NAMED_SESSIONS_MAX, SessionChange, SessionInfo, TTL_MIN};
 
 use crate::batch::{GroupHeader, SessionCommand, put_item, take_item};
 use crate::{ReplyPayload, Slot, Value, ensures, old, requires};
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{Bytes, BytesMut};
+use named::{Named, Names};
 
-/// Maximum number of open sessions. Opening another one closes the least recently used.
-pub const SESSIONS_MAX: usize = 4096;
-/// The maximum number of closed sessions that the table remembers, so that a delayed copy of the
-/// opening command cannot reopen them. The least recently used are dropped first.
-pub const CLOSED_MAX: usize = 16_384;
-/// The maximum total size of the replies that the table keeps between two slots. Above this, the
-/// session with the most reply bytes loses its replies. Its retries then learn that the commands
-/// were applied, but not what they returned.
-pub const TABLE_BYTES_MAX: usize = 64 << 20;
 /// The idle limit for a session that is tied to a leadership. Only the next leader's barrier closes
 /// such a session.
 pub const EPOCH_IDLE_MS: u64 = u64::MAX;
@@ -100,6 +98,10 @@ struct Session {
     /// The slot of the session's last group, and the value of `bytes` at its first group in that
     /// slot. This is meaningless in later slots, so checkpoints leave it out.
     backlog: (Slot, usize),
+    /// Only while the session is open.
+    named: Option<Box<Named>>,
+    /// Why a named session was closed.
+    ended: Option<Ended>,
 }
 
 /// All of the cluster's sessions.
@@ -115,6 +117,11 @@ pub struct SessionTable {
     expires_ms: u64,
     /// The sum of [`Session::bytes`].
     bytes: usize,
+    /// Whether the rules of [`PROTOCOL_SESSIONS`](crate::PROTOCOL_SESSIONS) apply.
+    is_extended: bool,
+    /// Whether the commands of remote clients are deferred in the slot being applied.
+    is_full: bool,
+    names: Names,
 }
 
 impl SessionTable {
@@ -122,6 +129,19 @@ impl SessionTable {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Switches to the rules of [`PROTOCOL_SESSIONS`](crate::PROTOCOL_SESSIONS) for good (rule V9).
+    #[inline]
+    pub fn extend(&mut self) {
+        self.is_extended = true;
+    }
+
+    /// Whether [`SessionTable::extend`] has been called.
+    #[inline]
+    #[must_use]
+    pub fn is_extended(&self) -> bool {
+        self.is_extended
     }
 
     /// Number of open sessions.
@@ -137,15 +157,14 @@ impl SessionTable {
     }
 
     /// Returns a copy of the table with only the given sessions, leaving out any that are not open.
+    /// It is as full as this table, so it admits and defers the same groups.
     #[must_use]
     pub fn only(&self, numbers: impl IntoIterator<Item = u64>) -> Self {
-        let mut table = Self::restored(self.times());
+        let Self { bytes, is_extended, .. } = *self;
+        let mut table = Self { bytes, is_extended, ..Self::restored(self.times()) };
         for number in numbers {
-            if let Some(session) = self.get(number)
-                && !table.sessions.contains_key(&number)
-            {
-                table.bytes += session.bytes;
-                table.sessions.insert(number, session.clone());
+            if let Some(session) = self.get(number) {
+                table.sessions.entry(number).or_insert_with(|| session.clone());
             }
         }
         table
@@ -160,12 +179,23 @@ impl SessionTable {
     }
 
     /// Closes a session permanently. Its replies are dropped, so its ID must never be used again
-    /// (rule S10).
-    fn close(&mut self, number: u64) {
-        let Some(session) = self.get_mut(number) else { return };
+    /// (rule S10). `why` only matters for a named session.
+    fn close(&mut self, number: u64, why: Ended) {
+        let Some(session) = self.sessions.get_mut(&number).filter(|it| it.is_open()) else {
+            return;
+        };
         session.next_sequence = 0;
         let last_used = session.last_used;
         self.bytes -= session.drop_below(u64::MAX);
+        if let Some(named) = session.named.take() {
+            session.ended = Some(why);
+            let is_held = named.is_held;
+            self.names.on_ended(number, *named, why);
+            // No client knows its number.
+            if is_held {
+                return drop(self.sessions.remove(&number));
+            }
+        }
         self.closed.insert((last_used, number));
         if self.closed.len() > CLOSED_MAX
             && let Some((_, forgotten)) = self.closed.pop_first()
@@ -175,43 +205,26 @@ impl SessionTable {
     }
 
     /// Closes all open sessions selected by `ends`, and returns how many there were.
-    fn close_where(&mut self, ends: impl Fn(&Session) -> bool) -> usize {
+    fn close_where(&mut self, ends: impl Fn(&Session) -> bool, why: Ended) -> usize {
         let open = self.sessions.iter().filter(|(_, session)| session.is_open());
         let ending = open.filter(|(_, session)| ends(session)).map(|(number, _)| *number);
         let ending: alloc::vec::Vec<u64> = ending.collect();
-        ending.iter().for_each(|number| self.close(*number));
+        ending.iter().for_each(|number| self.close(*number, why));
         ending.len()
     }
 
-    /// Closes the sessions that were tied to earlier leaderships (rule S11). Call this when a no-op
-    /// is chosen, since only a new leader proposes one.
+    /// Closes the sessions that were tied to earlier leaderships (rule S11), and gives named
+    /// sessions time to reconnect (rule S21). Call this when a no-op is chosen, since only a new
+    /// leader proposes one.
     pub fn end_epoch(&mut self) {
-        self.close_where(|session| session.idle_ms == EPOCH_IDLE_MS);
+        self.close_where(|session| session.idle_ms == EPOCH_IDLE_MS, Ended::Closed);
+        self.on_outage();
     }
 
     /// The size of the replies in the table.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
-    }
-
-    /// The size of the replies that `session` had not yet acknowledged as of its first group in the
-    /// slot being applied. Replies from that slot do not count, so that a leader can tell which
-    /// sessions will be deferred before it executes a batch (rules S7, S13).
-    #[inline]
-    #[must_use]
-    pub fn backlog(&self, session: u64) -> usize {
-        self.get(session).map_or(0, |session| session.backlog.1)
-    }
-
-    /// Drops replies until the table is within [`TABLE_BYTES_MAX`]. This is called before each
-    /// slot, so that a batch's replies are kept until they are delivered.
-    pub fn shrink(&mut self) {
-        while self.bytes > TABLE_BYTES_MAX
-            && let Some(largest) = self.sessions.values_mut().max_by_key(|session| session.bytes)
-        {
-            self.bytes -= largest.drop_below(u64::MAX);
-        }
     }
 
     /// The next sequence number of `session`. None if it is not open.
@@ -225,6 +238,7 @@ impl SessionTable {
     /// replicas close the same sessions at the same slot.
     pub fn advance(&mut self, now_ms: u64) -> usize {
         let before = old!(self.now_ms);
+        self.advance_names(now_ms.saturating_sub(self.now_ms));
         self.now_ms = self.now_ms.max(now_ms);
         ensures!(
             checked,
@@ -237,7 +251,8 @@ impl SessionTable {
             return 0;
         }
         let now = self.now_ms;
-        let closed = self.close_where(|session| session.expires_ms().is_some_and(|at| at <= now));
+        let is_idle = |session: &Session| session.expires_ms().is_some_and(|at| at <= now);
+        let closed = self.close_where(is_idle, Ended::Expired);
         let open = self.sessions.values().filter(|session| session.is_open());
         self.expires_ms = open.filter_map(Session::expires_ms).min().unwrap_or(0);
         closed
@@ -249,8 +264,24 @@ impl SessionTable {
             SessionCommand::Open { session, owner, idle_ms } => {
                 self.open(slot, session, owner, idle_ms);
             }
-            SessionCommand::Close { session } => self.close(session),
+            SessionCommand::Close { session } => {
+                if self.get(session).is_some_and(Session::has_client) {
+                    self.close(session, Ended::Closed);
+                }
+            }
+            SessionCommand::Renew { session, acknowledged_below } => {
+                if self.is_extended {
+                    self.renew(slot, session, acknowledged_below);
+                }
+            }
         }
+    }
+
+    fn renew(&mut self, slot: Slot, number: u64, acknowledged_below: u64) {
+        let Some(next_sequence) = self.next_sequence(number) else { return };
+        // A probe has the same effect, if it abandons no command.
+        let acknowledged_below = acknowledged_below.min(next_sequence);
+        self.admit(slot, &GroupHeader { acknowledged_below, ..GroupHeader::new(number, 0, 0, 0) });
     }
 
     fn open(&mut self, slot: Slot, number: u64, owner: u16, idle_ms: u64) {
@@ -266,26 +297,11 @@ impl SessionTable {
         }
 
         if owner != 0 {
-            self.close_where(|session| session.owner == owner);
+            self.close_where(|session| session.owner == owner, Ended::Fenced);
         }
-        if self.len() >= SESSIONS_MAX {
-            let open = self.sessions.iter().filter(|(_, session)| session.is_open());
-            let oldest = open.min_by_key(|(number, session)| (session.last_used, **number));
-            if let Some(oldest) = oldest.map(|(number, _)| *number) {
-                self.close(oldest);
-            }
-        }
+        self.make_room();
 
-        let session = Session {
-            owner,
-            next_sequence: 1,
-            last_used: slot,
-            last_used_ms: self.now_ms,
-            idle_ms,
-            outcomes: VecDeque::new(),
-            bytes: 0,
-            backlog: (Slot::ZERO, 0),
-        };
+        let session = Session::new(slot, self.now_ms, owner, idle_ms);
         if let Some(at) = session.expires_ms() {
             self.expires_ms = if self.expires_ms == 0 { at } else { self.expires_ms.min(at) };
         }
@@ -297,7 +313,8 @@ impl SessionTable {
     #[inline]
     pub fn admit(&mut self, slot: Slot, group: &GroupHeader) -> Admission {
         let now_ms = self.now_ms;
-        let Some(session) = self.get_mut(group.session) else {
+        let session = self.sessions.get_mut(&group.session);
+        let Some(session) = session.filter(|it| it.is_open() && it.has_client()) else {
             return Admission::NoSession;
         };
         requires!(
@@ -308,10 +325,15 @@ impl SessionTable {
         );
         session.last_used = slot;
         session.last_used_ms = now_ms;
-        // Rule S4. No real session gets near the limit, which keeps the numbers from overflowing.
-        let given_up_below = group.acknowledged_below.min(SEQUENCE_MAX);
-        let next_sequence = session.next_sequence.max(given_up_below);
-        session.next_sequence = next_sequence;
+        if let Some(named) = &mut session.named {
+            // Rule S20: it skips nothing.
+            self.names.renew(group.session, named, 0);
+        } else {
+            // Rule S4. No real session gets near the limit, which prevents an overflow.
+            let given_up_below = group.acknowledged_below.min(SEQUENCE_MAX);
+            session.next_sequence = session.next_sequence.max(given_up_below);
+        }
+        let next_sequence = session.next_sequence;
         let acknowledged_bytes = session.drop_below(group.acknowledged_below);
         if session.backlog.0 != slot {
             session.backlog = (slot, session.bytes);
@@ -395,6 +417,26 @@ impl SessionTable {
 }
 
 impl Session {
+    fn new(slot: Slot, now_ms: u64, owner: u16, idle_ms: u64) -> Self {
+        Self {
+            owner,
+            next_sequence: 1,
+            last_used: slot,
+            last_used_ms: now_ms,
+            idle_ms,
+            outcomes: VecDeque::new(),
+            bytes: 0,
+            backlog: (Slot::ZERO, 0),
+            named: None,
+            ended: None,
+        }
+    }
+
+    #[inline]
+    fn has_client(&self) -> bool {
+        self.named.as_ref().is_none_or(|named| !named.is_held)
+    }
+
     fn is_open(&self) -> bool {
         self.next_sequence > 0
     }

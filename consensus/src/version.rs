@@ -11,12 +11,16 @@ pub const PROTOCOL_FIRST: u16 = 1;
 /// name in checkpoints and backups.
 pub const PROTOCOL_NAMED_DATA: u16 = 3;
 
+/// The protocol version that allows named sessions, events and timestamps with a fraction, and that
+/// protects sessions and replies from other clients (rule V9).
+pub const PROTOCOL_SESSIONS: u16 = 4;
+
 /// The newest protocol version that this release supports. A leader activates it once all members
 /// support it (rule V2).
 ///
 /// A version's features must not be sent or logged before
 /// [`Configuration::protocol`](crate::Configuration::protocol) allows them.
-pub const PROTOCOL_NEWEST: u16 = 3;
+pub const PROTOCOL_NEWEST: u16 = 4;
 
 /// The application versions that a binary supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

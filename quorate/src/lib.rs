@@ -89,6 +89,9 @@
 //! - [`Handle`] proposes commands and runs queries from within the replica's process.
 //! - [`Client`] does the same from another process, through the port that [`Builder::clients`]
 //!   opens.
+//! - A `Session` sends commands that the state machine can attribute, and that never have gaps. It
+//!   is also a lease, which ends when its client dies.
+//! - An [`events::Feed`] receives what the state machine [emits](Context::emit), exactly once.
 //! - [`status::Status`] reports a replica's role, progress, peers, latencies and problems.
 //!
 //! For more advanced needs:
@@ -188,7 +191,8 @@ pub use bytes::{Bytes, BytesMut};
 pub use quorate_consensus::{NodeId, Slot};
 pub use quorate_replica::{
     AnyStateMachine, AnyView, CheckpointView, CommandFilter, Consistency, Context, Describer,
-    Failure, Handle, Pending, PendingReplies, Reason, StateMachine, View,
+    Effects, Failure, Handle, Pending, PendingReplies, PendingWithSlot, Position, Reason,
+    StateMachine, View,
 };
 #[doc(hidden)]
 pub use quorate_replica::{ApplicationIdentity, MachineKind, random};
@@ -199,7 +203,7 @@ pub use quorate_transport_tcp::Secret;
 #[doc(hidden)]
 pub use remote::protocol as client_protocol;
 #[cfg(feature = "client")]
-pub use remote::{Client, ClientOptions};
+pub use remote::{Client, ClientOptions, Session};
 pub use start_error::StartError;
 #[cfg(feature = "typed")]
 pub use typed::{Typed, TypedClient, TypedContext, TypedStateMachine};
@@ -209,6 +213,20 @@ pub mod durable {
     pub use quorate_replica::{
         Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
     };
+}
+
+/// Named sessions, through which a state machine knows its clients. See [`Context::session`] and
+/// [`StateMachine::session_ended`].
+pub mod session {
+    #[cfg(feature = "client")]
+    pub use crate::remote::Opening;
+    pub use quorate_consensus::session::{Ended, SessionInfo};
+    pub use quorate_replica::SessionRequest;
+}
+
+/// Receiving the events that a state machine [emits](Context::emit). See [`Handle::subscribe_to`].
+pub mod events {
+    pub use quorate_replica::{Event, Feed, InvalidPosition};
 }
 
 /// Timeouts, limits and storage backends that you can set through a [`Builder`].
@@ -256,7 +274,9 @@ pub mod front_end {
 /// Transports, errors and limits for a [`Client`].
 #[cfg(feature = "client")]
 pub mod client {
-    pub use crate::remote::{CLIENTS_MAX, ClientNetwork, ConnectError, IN_FLIGHT_MAX};
+    pub use crate::remote::{
+        CLIENTS_MAX, ClientNetwork, ConnectError, FEEDS_MAX, IN_FLIGHT_MAX, Prefer, TOPIC_BYTES_MAX,
+    };
 }
 
 /// Offline repairs of a stopped replica's directory, for recovering from a lost quorum or from a

@@ -15,6 +15,7 @@
 //! | `links` | the channels to the peers: rings, rows and messages |
 //! | `client` | requests from this process, and their replies |
 //! | `state` | the replicated state: state machine, sessions, time and digests |
+//! | `events` | the retained events, and their subscribers |
 //! | `checkpoint` | the worker that writes, reads and restores checkpoints |
 //! | [`threads`] | the main thread and the standby thread |
 //! | `status` | the status, the health verdict and [`metrics`] |
@@ -32,6 +33,7 @@ mod arena;
 mod checkpoint;
 mod client;
 mod clock;
+mod events;
 mod identity;
 mod links;
 mod logging;
@@ -48,6 +50,7 @@ pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
 pub use client::absences::Absences;
 pub use client::admin::{BackupError, INIT_GRACE};
 pub use client::commands::Commands;
+pub use client::completion::{Completer, Relay};
 pub use client::consistency::Consistency;
 pub use client::handle::Handle;
 pub use client::leadership::Leadership;
@@ -55,12 +58,14 @@ pub use client::local_client::{LocalClient, Reply};
 pub use client::notification::Notification;
 pub use client::operations::Initialized;
 pub use client::outcome::{Committed, Failure, GroupOutcome, LogEvent, Reason};
-pub use client::pending::{Pending, PendingReplies, Responder, WaitingWork};
+pub use client::pending::{Pending, PendingReplies, PendingWithSlot, Responder, WaitingWork};
 pub use client::port::PortRequests;
 pub use client::quota::REQUEST_BYTES_MAX;
 pub use client::subscription::Subscription;
 pub use client::view::View;
 pub use clock::Clock;
+pub use events::feed::{Event, EventPage, EventSource, Feed};
+pub use events::position::{InvalidPosition, Position};
 pub use identity::schema::{Schema, Shape, ShapeNode, ShapePart};
 pub use identity::stored::check_directory;
 pub use identity::unnamed::UNVERSIONED_ACTIVATION;
@@ -83,7 +88,8 @@ pub use random::random;
 pub use state::callback::Callback;
 pub use state::durable::{Durable, DurableStateMachine, Snapshot, Syncer};
 pub use state::files::{ReceivedFiles, SnapshotFile, pack_files, unpack_files};
-pub use state::guard::{Fault, guard};
+pub use state::guard::{Fault, guard, may_block};
+pub use state::scope::{Effects, SessionRequest};
 pub use state::state_machine::{
     AnyStateMachine, AnyView, CommandFilter, Context, Describer, REPLY_BYTES_MAX, StateMachine,
     no_view,

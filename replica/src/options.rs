@@ -131,6 +131,10 @@ pub struct NodeOptions {
     /// How large the log may grow because the application retains it. Beyond this size, the oldest
     /// entries are trimmed anyway. Default: 4 GiB.
     pub retained_log_bytes_max: u64,
+    /// How many bytes of the newest [events](crate::Context::emit) to keep for subscribers, in
+    /// memory and in each checkpoint. Default: 64 MiB, or 4 MiB for a durable state machine, which
+    /// stores them with each commit.
+    pub event_bytes_max: Option<usize>,
     /// The bandwidth limit for checkpoints in bytes per second, for reads and writes combined; 0
     /// means no limit. Default: 64 MiB.
     pub checkpoint_bytes_per_second: u64,
@@ -402,6 +406,7 @@ impl Default for NodeOptions {
             history_bytes: 4 << 30,
             retain_log_from: None,
             retained_log_bytes_max: 4 << 30,
+            event_bytes_max: None,
             checkpoint_bytes_per_second: 64 << 20,
             dedicated_core: None,
             unstable: UnstableOptions::default(),
@@ -544,6 +549,10 @@ impl NodeOptions {
                            always a limit, so leave it at its default, or use up to 31MiB";
             return Err(OptionError::new("command_bytes_max", message));
         }
+        if self.event_bytes_max == Some(0) {
+            let message = "event_bytes_max is 0, so subscribers would miss events: set a size";
+            return Err(OptionError::new("event_bytes_max", message.to_owned()));
+        }
         for (name, bytes, plausible) in [
             ("command_bytes_max", self.command_bytes_max as u64, COMMAND_BYTES_MIN),
             ("checkpoint_log_bytes", self.checkpoint_log_bytes, 10_000),
@@ -552,6 +561,7 @@ impl NodeOptions {
             // A configuration file derives the tail from `checkpoint_log_bytes`.
             ("log_tail_bytes", self.log_tail_bytes, 10_000 / 4),
             ("retained_log_bytes_max", self.retained_log_bytes_max, 10_000),
+            ("event_bytes_max", self.event_bytes_max.unwrap_or(0) as u64, 10_000),
         ] {
             if (1..plausible).contains(&bytes) {
                 let message = format!("{name} is only {bytes} bytes: did you mean {bytes}MiB?");

@@ -54,6 +54,7 @@ use handover::{Handover, State};
 use loom::sync::{Arc, Condvar, Mutex, atomic};
 use loom::thread;
 use parking::Parking;
+use quorate_consensus::Slot;
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -216,7 +217,7 @@ fn echo(batches: &SharedBatches<()>) -> Vec<u8> {
     for batch in taken {
         assert_eq!(batch.commands.len(), 2 * batch.count as usize);
         log.extend_from_slice(&batch.commands);
-        drop(batch.callers.reply(Bytes::copy_from_slice(&batch.commands)));
+        drop(batch.callers.reply(Bytes::copy_from_slice(&batch.commands), Slot::ZERO));
     }
     log
 }
@@ -283,7 +284,7 @@ fn relay_reaches_every_caller() {
             thread::spawn(move || assert_eq!(wait(staying)[..], *b"\x01b")),
         ];
 
-        let _unfinished = completer.reply(Bytes::from_static(b"\x01a\x01b"));
+        let _unfinished = completer.reply(Bytes::from_static(b"\x01a\x01b"), Slot::ZERO);
         threads.into_iter().for_each(|thread| thread.join().unwrap());
     });
 }
@@ -297,8 +298,8 @@ fn split_batch_wakes_each_caller() {
             thread::spawn(move || assert_eq!(wait(ticket)[..], *reply))
         });
 
-        assert!(completer.split_to(1).reply(Bytes::from_static(b"\x01a")).is_none());
-        assert!(completer.reply(Bytes::from_static(b"\x01b")).is_none());
+        assert!(completer.split_to(1).reply(Bytes::from_static(b"\x01a"), Slot::ZERO).is_none());
+        assert!(completer.reply(Bytes::from_static(b"\x01b"), Slot::ZERO).is_none());
         callers.into_iter().for_each(|caller| caller.join().unwrap());
     });
 }

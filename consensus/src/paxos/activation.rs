@@ -57,15 +57,15 @@ impl State {
         outcome
     }
 
-    /// The protocol version that the leader should activate now, if any.
-    pub(super) fn protocol_to_activate(&self) -> Option<u16> {
+    /// The protocol version that the leader should activate with `application_version`, if any.
+    pub(super) fn protocol_to_activate(&self, application_version: u32) -> Option<u16> {
         let latest = self.configurations.latest();
         let mut newest = PROTOCOL_NEWEST;
         for member in latest.members() {
             let support = self.support_of(member.node)?;
             // The release that is being tried may also contain a newer Quorate. Activating its
             // protocol would take away the rollback that the operator still counts on.
-            if support.versions.newest > latest.application_version {
+            if support.versions.newest > application_version {
                 return None;
             }
             newest = newest.min(support.protocol);

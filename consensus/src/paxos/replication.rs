@@ -591,10 +591,10 @@ impl Replication<'_> {
         let has_applied = matches!(&self.state.role, Role::Leader(leader) if self.state.applied_slot >= leader.barrier);
         if has_applied
             && self.may_change_version()
-            && let Some(protocol) = self.state.protocol_to_activate()
+            && let latest = self.state.configurations.latest()
+            && let Some(protocol) = self.state.protocol_to_activate(latest.application_version)
         {
-            let latest = self.state.configurations.latest().clone();
-            self.propose_versions(Configuration { protocol, ..latest });
+            self.propose_versions(Configuration { protocol, ..latest.clone() });
         }
     }
 
@@ -607,7 +607,9 @@ impl Replication<'_> {
         {
             return None;
         }
-        let next = Configuration { application_version: version, ..latest.clone() };
+        // The new version may emit events from its first slot on, so it needs the protocol too.
+        let protocol = self.state.protocol_to_activate(version).unwrap_or(latest.protocol);
+        let next = Configuration { application_version: version, protocol, ..latest.clone() };
         Some(self.propose_versions(next))
     }
 

@@ -1,9 +1,11 @@
 //! How the session table is encoded in checkpoints. The sessions are written one after another, in
 //! order of their IDs.
 
-use super::{Outcomes, Session, SessionTable};
+use super::named::Named;
+use super::{Ended, Outcomes, Session, SessionInfo, SessionTable};
 use crate::Slot;
-use crate::batch::take_item;
+use crate::batch::{OpenNamed, take_item};
+use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -11,6 +13,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 const SESSION_BYTES: usize = 46;
 /// Length of the header before replies.
 const OUTCOMES_BYTES: usize = 16;
+/// The first byte of what follows the replies of a named session.
+const OPEN: u8 = 1;
+const ENDED: u8 = 2;
 
 impl SessionTable {
     /// The replicated time, and the time of the next expiry, for [`SessionTable::restored`].
@@ -25,6 +30,19 @@ impl SessionTable {
         Self { now_ms, expires_ms, ..Self::default() }
     }
 
+    /// The clock of the named sessions and their last ID, if the table [is
+    /// extended](SessionTable::extend).
+    #[must_use]
+    pub fn extension(&self) -> Option<[u64; 2]> {
+        self.is_extended.then_some([self.names.clock_ms, self.names.last_id])
+    }
+
+    /// The inverse of [`SessionTable::extension`].
+    pub fn restore_extension(&mut self, [clock_ms, last_id]: [u64; 2]) {
+        self.extend();
+        (self.names.clock_ms, self.names.last_id) = (clock_ms, last_id);
+    }
+
     /// Appends the first session with an ID above `after`. Returns its ID.
     ///
     /// Little endian:
@@ -33,6 +51,8 @@ impl SessionTable {
     /// ID u64, owner u16, next sequence number u64 (0: closed)
     /// last use: slot u64 and time u64; idle limit u64; count u32
     /// first u64, count u32, length u32, replies      (`count` times)
+    /// named and open: 1 u8, visible ID u64, deadline u64, is held u8, its `OpenNamed`
+    /// named and closed: 2 u8, reason u8
     /// ```
     pub fn put_next(&self, after: u64, out: &mut BytesMut) -> Option<u64> {
         let (number, session) = self.sessions.range(after.checked_add(1)?..).next()?;
@@ -48,6 +68,11 @@ impl SessionTable {
             out.put_u32_le(outcomes.count);
             out.put_u32_le(outcomes.replies.len() as u32);
             out.put_slice(&outcomes.replies);
+        }
+        if let Some(named) = &session.named {
+            named.encode(*number, out);
+        } else if let Some(why) = session.ended {
+            out.put_slice(&[ENDED, why as u8]);
         }
         Some(*number)
     }
@@ -69,6 +94,8 @@ impl SessionTable {
             outcomes: VecDeque::new(),
             bytes: 0,
             backlog: (Slot::ZERO, 0),
+            named: None,
+            ended: None,
         };
         let in_order = self.sessions.last_key_value().is_none_or(|(last, _)| *last < number);
         if number == 0 || !in_order {
@@ -102,13 +129,43 @@ impl SessionTable {
             session.push(Outcomes { first, count, replies });
         }
 
-        bytes.is_empty().then(|| {
-            if !session.is_open() {
-                self.closed.insert((session.last_used, number));
+        match bytes[..] {
+            [] => {}
+            [OPEN, ref rest @ ..] if session.is_open() => {
+                let named = Named::decode(rest)?;
+                self.names.insert(number, &named);
+                session.named = Some(Box::new(named));
             }
-            self.bytes += session.bytes;
-            self.sessions.insert(number, session);
-        })
+            [ENDED, code] => session.ended = Some(Ended::from_code(code)?),
+            _ => return None,
+        }
+        if !session.is_open() {
+            self.closed.insert((session.last_used, number));
+        }
+        self.bytes += session.bytes;
+        self.sessions.insert(number, session);
+        Some(())
+    }
+}
+
+impl Named {
+    fn encode(&self, session: u64, out: &mut BytesMut) {
+        let Self { ref info, ttl_ms, deadline_ms, after, is_held } = *self;
+        out.put_u8(OPEN);
+        out.put_u64_le(info.id());
+        out.put_u64_le(deadline_ms);
+        out.put_u8(is_held.into());
+        OpenNamed { session, ttl_ms, after, name: info.name(), principal: info.principal() }
+            .encode(out);
+    }
+
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let id = bytes.try_get_u64_le().ok()?;
+        let deadline_ms = bytes.try_get_u64_le().ok()?;
+        let is_held = bytes.try_get_u8().ok()? != 0;
+        let OpenNamed { ttl_ms, after, name, principal, .. } = OpenNamed::decode(bytes)?;
+        let info = SessionInfo::new(id, name, principal);
+        Some(Self { info, ttl_ms, deadline_ms, after, is_held })
     }
 }
 

@@ -244,7 +244,8 @@ impl Decoder {
 
         let value = if is_resolved { &self.parts } else { value };
         let Some((stamp, mut groups)) = value.split_first_chunk() else { return batch };
-        batch.time_ms = u64::from_le_bytes(*stamp).saturating_sub(self.set_back_ms);
+        batch.time_ms =
+            quorate_consensus::Stamp::from_bytes(*stamp).ms.saturating_sub(self.set_back_ms);
         while let Some(mut group) = take_group(&mut groups) {
             while let Some(item) = take_item(&mut group.commands) {
                 if group.header.session != CONTROL_SESSION {

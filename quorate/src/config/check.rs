@@ -9,13 +9,14 @@ use std::time::Duration;
 const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
 /// The key of each option that [`NodeOptions::check`] can refuse.
-const KEYS: [(&str, &str); 17] = [
+const KEYS: [(&str, &str); 18] = [
     ("heartbeat_interval", "timers.heartbeat"),
     ("election_timeout_min", "timers.election_timeout"),
     ("clock_drift_ppm", "timers.clock_drift_ppm"),
     ("request_timeout", "timers.request_timeout"),
     ("campaign_delay_max", "timers.campaign_delay_max"),
     ("command_bytes_max", "replica.command_bytes_max"),
+    ("event_bytes_max", "replica.event_bytes_max"),
     ("ring_bytes", "replica.ring_bytes"),
     ("window_slots_max", "replica.window_slots_max"),
     ("checkpoint_log_bytes", "checkpoints.log_bytes"),

@@ -57,6 +57,9 @@ pub struct ReplicaConfig {
     /// [`NodeOptions::command_bytes_max`].
     #[serde(with = "units::size")]
     pub command_bytes_max: Option<usize>,
+    /// [`NodeOptions::event_bytes_max`].
+    #[serde(with = "units::size")]
+    pub event_bytes_max: Option<usize>,
     /// [`NodeOptions::ring_bytes`].
     #[serde(with = "units::size")]
     pub ring_bytes: Option<usize>,
@@ -93,6 +96,7 @@ impl Default for ReplicaConfig {
             priority: None,
             protocol_max: None,
             command_bytes_max: None,
+            event_bytes_max: None,
             ring_bytes: None,
             window_slots_max: None,
         }

@@ -126,6 +126,7 @@ impl Config {
         replace(&mut options.readmit, replica.readmit.map(Some));
         replace(&mut options.dedicated_core, self.dedicated_cpu().map(Some));
         replace(&mut options.command_bytes_max, replica.command_bytes_max);
+        options.event_bytes_max = replica.event_bytes_max.or(options.event_bytes_max);
         replace(&mut options.ring_bytes, replica.ring_bytes);
         replace(&mut options.window_slots_max, replica.window_slots_max);
 

@@ -1,7 +1,6 @@
 //! Keeps a client from sending requests to another application (rule V7).
 
-use super::request::Request;
-use quorate_replica::{ApplicationIdentity, Failure, Reason};
+use quorate_replica::{ApplicationIdentity, Reason};
 
 /// Returns the identity of a typed client. That takes too long to do for each request.
 pub(crate) type Identify = fn() -> ApplicationIdentity;
@@ -9,7 +8,7 @@ pub(crate) type Identify = fn() -> ApplicationIdentity;
 /// What a client knows about the application that its cluster runs.
 #[derive(Debug)]
 pub(super) struct ApplicationCheck {
-    /// See [`super::request::ClientOptions::application_name`].
+    /// See [`super::ClientOptions::application_name`].
     expected_name: Option<String>,
     /// The identity of the last replica that the client has accepted.
     found: Option<ApplicationIdentity>,
@@ -44,15 +43,15 @@ impl ApplicationCheck {
         self.verdicts.clear();
     }
 
-    /// Returns why `request` must not be sent, if we already know that.
-    pub(super) fn refusal(&mut self, request: &Request) -> Option<Failure> {
-        let (identify, found) = request.application.zip(self.found.as_ref())?;
+    /// Returns why a request for `application` must not be sent, if we already know that.
+    pub(super) fn refusal(&mut self, application: Option<Identify>) -> Option<Reason> {
+        let (identify, found) = application.zip(self.found.as_ref())?;
         let known = self.verdicts.iter().position(|it| std::ptr::fn_addr_eq(it.0, identify));
         let index = known.unwrap_or_else(|| {
             let mismatch = identify().check_peer("this client", found, "the cluster").err();
             self.verdicts.push((identify, mismatch.map(|it| Reason::Remote(it.to_string()))));
             self.verdicts.len() - 1
         });
-        self.verdicts[index].1.clone().map(Failure::Rejected)
+        self.verdicts[index].1.clone()
     }
 }

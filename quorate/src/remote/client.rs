@@ -1,18 +1,22 @@
 //! [`Client`], which talks to a cluster from another process.
 
 use super::application::Identify;
-use super::driver::Driver;
-use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
-use parking_lot::Mutex;
-use quorate_replica::{COMMAND_BYTES_LIMIT, Consistency, Failure, Pending, Reason, WaitingWork};
+use super::batch::{Quota, Terms};
+use super::calls::TOPIC_BYTES_MAX;
+use super::driver::{Driver, Target};
+use super::feeds::{FeedRequest, RemoteSource};
+use super::options::{ClientOptions, Prefer, nanos};
+use super::queue::{Lane, Queue, Request};
+use super::session::{Opening, Session};
+use quorate_consensus::{Nanos, Slot};
+use quorate_replica::{
+    COMMAND_BYTES_LIMIT, Consistency, Failure, Feed, Handle, Pending, Position, Reason,
+    WaitingWork, may_block,
+};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
-use tokio::sync::mpsc::{Sender, channel, error::TrySendError};
-
-/// Maximum total payload of all outstanding requests, in bytes.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
+use std::thread::ThreadId;
+use std::time::Duration;
 
 /// The error returned when a client cannot be created.
 #[derive(Debug, thiserror::Error)]
@@ -26,35 +30,48 @@ pub enum ConnectError {
     Thread(#[from] std::io::Error),
 }
 
-/// A client for a cluster that runs in other processes. Clones share one connection and one
-/// session.
+/// A client for a cluster that runs in other processes. Clones share one connection.
 ///
 /// Create one client per process and cluster, and clone it wherever you need it. Each new client
-/// costs a thread and a connection, and only commands of the same client are sent in batches. A
+/// costs a thread and a connection, and only requests of the same client are sent in batches. A
 /// client without requests sleeps.
 ///
 /// The client finds the leader, fails over to another replica when necessary, and retries requests
-/// without ever executing a command twice. Commands are applied in the order in which you propose
-/// them. A command fails with an unknown outcome only if it may actually have been executed.
+/// without ever executing a command twice. A command fails with an unknown outcome only if it may
+/// actually have been executed.
+///
+/// Commands are applied in the order in which you propose them, but each one fails on its own: a
+/// later command can take effect although an earlier one has timed out. If your commands depend on
+/// each other, send them through a [session](Client::open_session).
 ///
 /// The client also follows membership changes. It ignores replicas that belong to a different
 /// [cluster](ClientOptions::cluster), even at one of the addresses that you gave it.
 ///
-/// When you drop the last clone, the client finishes its outstanding requests, closes its session
-/// and stops its background thread.
+/// Dropping the last clone [closes](Client::close) the client, and blocks until that is done, so a
+/// program that exits loses no command. A session or a feed counts as a clone. In async code, await
+/// `close` first.
 #[derive(Clone, Debug)]
 pub struct Client {
-    requests: Sender<Request>,
-    /// A permit for each byte of [`REQUEST_BYTES_MAX`].
-    bytes: Arc<Semaphore>,
-    /// The instant that deadlines are measured from.
-    start: Instant,
-    timeout: Duration,
-    transport: Arc<Mutex<Option<&'static str>>>,
-    /// Lets a waiting caller do the client thread's work when the connection is an RDMA stream.
-    /// Clones share the outer `Arc`, so the inner one's reference count tracks outstanding
-    /// requests.
-    work: Arc<Option<Arc<dyn WaitingWork>>>,
+    shared: Arc<Shared>,
+    pub(super) terms: Terms,
+}
+
+#[derive(Debug)]
+struct Shared {
+    queue: Arc<Queue>,
+    quota: Arc<Quota>,
+    /// `None` in a simulation.
+    thread: Option<Thread>,
+}
+
+#[derive(Debug)]
+pub(super) struct Thread {
+    id: ThreadId,
+    /// The process that has the thread. A forked child has none to wait for.
+    process: u32,
+    /// Lets a waiting caller do the thread's work when the connection is an RDMA stream. Each
+    /// outstanding request holds a reference.
+    work: Option<Arc<dyn WaitingWork>>,
 }
 
 /// The future that the client's thread runs, and the work that waiting callers can take over.
@@ -96,76 +113,191 @@ impl Client {
         if options.addresses.is_empty() {
             return Err(ConnectError::NoAddress);
         }
+        Self::start(options, Target::Network)
+    }
 
-        let (requests, receiver) = channel(REQUESTS_MAX);
-        let bytes = Arc::new(Semaphore::new(REQUEST_BYTES_MAX));
-        let start = Instant::now();
-        let timeout = options.timeout;
-        let driver = Driver::new(options, receiver, start);
-        let transport = Arc::clone(&driver.transport);
+    /// Creates a client of the replica in this process, which needs no client port. Use it to open
+    /// sessions there. They have no principal, and cannot fail over to another replica.
+    ///
+    /// # Errors
+    /// Fails if the client's thread cannot be started.
+    pub fn local(replica: &Handle) -> Result<Self, ConnectError> {
+        let options =
+            ClientOptions { prefer: Prefer::Given, ..ClientOptions::new(["this process"]) };
+        Self::start(options, Target::Local(replica.clone()))
+    }
+
+    fn start(options: ClientOptions, target: Target) -> Result<Self, ConnectError> {
+        let driver = Driver::new(options.clone(), target);
+        let queue = driver.queue();
         let (run, work) = divide_work(driver);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        quorate_ffi::thread::spawn("quorate-client", move || runtime.block_on(run))?;
-        Ok(Self { requests, bytes, start, timeout, transport, work: Arc::new(work) })
+        let thread = quorate_ffi::thread::spawn("quorate-client", move || runtime.block_on(run))?;
+        let thread = Thread { id: thread.thread().id(), process: std::process::id(), work };
+        Ok(Self::of(queue, &options, Some(thread)))
+    }
+
+    pub(super) fn of(queue: Arc<Queue>, options: &ClientOptions, thread: Option<Thread>) -> Self {
+        let terms =
+            Terms { timeout: nanos(options.timeout), is_explicit: false, application: None };
+        Self { shared: Arc::new(Shared { queue, quota: Arc::default(), thread }), terms }
     }
 
     /// Returns a clone whose requests use `timeout` instead of [`ClientOptions::timeout`]. You can
     /// use this for a single request: `client.with_timeout(left).propose(command)`.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { timeout, ..self.clone() }
+        // Only requests with equal terms share a batch, so round up to whole milliseconds.
+        let timeout = nanos(timeout).0.checked_next_multiple_of(1_000_000).unwrap_or(u64::MAX);
+        let terms = Terms { timeout: Nanos(timeout), is_explicit: true, ..self.terms };
+        Self { terms, ..self.clone() }
+    }
+
+    /// Returns a clone whose requests are only sent to a cluster that runs `application`.
+    #[cfg_attr(
+        not(feature = "typed"),
+        expect(dead_code, reason = "only typed clients know theirs")
+    )]
+    pub(crate) fn for_application(mut self, application: Identify) -> Self {
+        self.terms.application = Some(application);
+        self
     }
 
     /// Returns the transport of the current connection (`tcp`, `rdma` or `shm`), or `None` if the
     /// client is not connected.
     #[must_use]
     pub fn transport(&self) -> Option<&'static str> {
-        *self.transport.lock()
+        *self.shared.queue.transport.lock()
     }
 
     /// Proposes a command. The returned future resolves to the state machine's reply once the
     /// command has been committed and applied.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
-        self.request(command, None, None)
+        self.request(Lane::Commands, Some(command))
     }
 
     /// Runs a read-only query with the given consistency.
     #[must_use]
     pub fn query(&self, query: &[u8], consistency: Consistency) -> Pending {
-        self.request(query, Some(consistency), None)
+        self.request(Lane::Queries(consistency), Some(query))
     }
 
-    pub(crate) fn request(
-        &self,
-        item: &[u8],
-        query: Option<Consistency>,
-        application: Option<Identify>,
-    ) -> Pending {
-        let deadline = nanos(self.start.elapsed()) + nanos(self.timeout);
-        let (mut request, pending) = Request::new(item, query, deadline);
-        request.application = application;
-        let pending = pending.with_work(Option::clone(&self.work));
+    /// A read barrier. Resolves to an empty reply once [`Client::applied_slot`] covers every write
+    /// that was acknowledged before the call.
+    #[must_use]
+    pub fn barrier(&self) -> Pending {
+        self.request(Lane::Queries(Consistency::Linearizable), None)
+    }
 
-        let length = u32::try_from(request.item.len()).unwrap_or(u32::MAX);
-        request.share = Arc::clone(&self.bytes).try_acquire_many_owned(length).ok();
-        if request.share.is_none() {
-            let reason = match item.len() > COMMAND_BYTES_LIMIT {
-                true => Reason::TooLarge { length: item.len(), limit: COMMAND_BYTES_LIMIT },
-                false => Reason::Busy,
-            };
-            request.end(Err(Failure::Rejected(reason)));
-            return pending;
+    /// The newest slot that may be visible in this client's replies and events. Pass it as
+    /// [`Consistency::AtLeast`] to avoid reading older data. [`Pending::with_slot`] gives you the
+    /// slot of one reply.
+    #[must_use]
+    pub fn applied_slot(&self) -> Slot {
+        self.shared.queue.applied_slot()
+    }
+
+    /// Opens a [`Session`] that the state machine can see, and ends any earlier one with this `name`,
+    /// in whichever process.
+    ///
+    /// The client renews the session in the background. If your process dies, freezes or loses its
+    /// network for `ttl`, the session ends. The name can have up to 256 bytes, and `ttl` must be at
+    /// least 50 ms.
+    #[must_use]
+    pub fn open_session(&self, name: &str, ttl: Duration) -> Opening {
+        Session::open(self.clone(), name, ttl)
+    }
+
+    /// Subscribes to the [events](crate::Context::emit) of `topic` that follow the position `after`.
+    ///
+    /// Pass [`Position::START`] for all events, or a position that you have stored. For the events
+    /// from now on, wait for a [barrier](Client::barrier), and pass [`Position::after`] with the
+    /// [applied slot](Client::applied_slot).
+    ///
+    /// The feed fails if it reaches no replica within the timeout. From then on it waits through
+    /// outages of any length.
+    #[must_use]
+    pub fn subscribe_to(&self, topic: &str, after: Position) -> Feed {
+        let source =
+            RemoteSource { client: self.clone(), key: self.new_key(), inbox: Arc::default() };
+        if topic.len() > TOPIC_BYTES_MAX {
+            let text =
+                format!("the topic has {} bytes, but the limit is {TOPIC_BYTES_MAX}", topic.len());
+            source.fail(Reason::Remote(text));
+        } else {
+            let (terms, inbox) = (self.terms, Arc::clone(&source.inbox));
+            let subscribe = FeedRequest::Subscribe { topic: topic.into(), after, terms, inbox };
+            self.push(Request::Feed(source.key, subscribe));
         }
+        Feed::new(source, after)
+    }
 
-        match self.requests.try_send(request) {
-            // Send the request now, because the caller may never wait for it.
-            Ok(()) => self.work.iter().for_each(|work| _ = work.advance()),
-            Err(TrySendError::Full(request)) => request.end(Err(Failure::Rejected(Reason::Busy))),
-            Err(TrySendError::Closed(request)) => {
-                request.end(Err(Failure::Rejected(Reason::Stopped)))
+    /// Closes the client, with all of its clones, sessions and feeds. Later requests are rejected.
+    ///
+    /// Resolves when every outstanding command has its outcome, which takes at most its timeout, and
+    /// the sessions have ended. Fails if one of those commands has failed.
+    #[must_use]
+    pub fn close(&self) -> Pending<()> {
+        self.shared.queue.close()
+    }
+
+    #[inline]
+    fn request(&self, lane: Lane, content: Option<&[u8]>) -> Pending {
+        let length = content.map_or(0, <[u8]>::len);
+        let quota = &self.shared.quota;
+        match check_length(length) {
+            Ok(()) if quota.has_room(length) => self.add(lane, quota, content),
+            checked => {
+                Pending::known(Err(Failure::Rejected(checked.err().unwrap_or(Reason::Busy))))
             }
         }
+    }
+
+    #[inline]
+    pub(super) fn add(&self, lane: Lane, quota: &Arc<Quota>, content: Option<&[u8]>) -> Pending {
+        let pending = self.shared.queue.add(lane, self.terms, quota, content);
+        let Some(Thread { work: Some(work), .. }) = &self.shared.thread else { return pending };
+        let pending = pending.with_work(Some(Arc::clone(work)));
+        // Send the request now, because the caller may never wait for it.
+        work.advance();
         pending
+    }
+
+    pub(super) fn push(&self, request: Request) {
+        self.shared.queue.push(request);
+    }
+
+    pub(super) fn new_key(&self) -> u64 {
+        self.shared.queue.new_key()
+    }
+
+    /// Whether the calling thread may wait for the client's thread.
+    pub(super) fn may_wait(&self) -> bool {
+        self.shared.may_wait()
+    }
+}
+
+/// Refuses a request that no cluster accepts, before it is copied.
+#[inline]
+pub(super) fn check_length(length: usize) -> Result<(), Reason> {
+    let limit = COMMAND_BYTES_LIMIT;
+    if length > limit { Err(Reason::TooLarge { length, limit }) } else { Ok(()) }
+}
+
+impl Shared {
+    fn may_wait(&self) -> bool {
+        let is_other =
+            |it: &Thread| it.id != std::thread::current().id() && it.process == std::process::id();
+        may_block() && self.thread.as_ref().is_some_and(is_other)
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        drop(self.queue.close());
+        if self.may_wait() {
+            self.queue.wait_until_closed();
+        }
     }
 }

@@ -1,27 +1,31 @@
 //! The background thread of a [`super::Client`], which drives [`ClientState`] with real sockets and
 //! a real clock.
 
-use super::handshake::{Duplex, Greeting};
-use super::request::{ClientOptions, Request, nanos};
+use super::connection::{self, PortShare};
+use super::handshake::{Duplex, Greeting, Guard};
+use super::options::{ClientOptions, nanos};
+use super::queue::Queue;
 use super::state::{ClientState, Disconnect};
 #[cfg(feature = "rdma")]
 use super::upgrade::Dialer;
 use super::wire::{ReplicaMessage, StreamOffer};
 use bytes::BytesMut;
-use parking_lot::Mutex;
 use quorate_consensus::Nanos;
-use quorate_replica::Reason;
+use quorate_replica::{Handle, Reason};
+use std::future::poll_fn;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::mpsc::Receiver;
+use tokio::task::JoinSet;
 use tokio::time::{Sleep, sleep, timeout};
 
-/// Timeout for connecting, including the handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for sending the last message.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The least space for each read.
+const READ_BYTES: usize = 16 << 10;
 /// How much longer a client without requests waits after all addresses have failed. The pause
 /// quadruples each time, up to [`IDLE_PAUSE_MAX`], and a request ends it.
 const IDLE_PAUSE_MIN: Duration = Duration::from_millis(200);
@@ -31,6 +35,38 @@ const IDLE_PAUSE_MAX: Duration = Duration::from_secs(10);
 type Link = (Box<dyn Duplex>, &'static str);
 /// Resolves to a faster connection to the same replica.
 type Upgrade = Pin<Box<dyn Future<Output = Link> + Send>>;
+
+/// What a client connects to.
+#[derive(Clone)]
+pub(super) enum Target {
+    Network,
+    /// The replica in this process, whatever the address.
+    Local(Handle),
+}
+
+impl Target {
+    /// Connects and runs the handshake. Returns its final message, and the replica's IP address.
+    async fn connect(
+        self,
+        address: String,
+        options: ClientOptions,
+        limit: Nanos,
+    ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage, IpAddr)> {
+        let Self::Local(handle) = self else {
+            // Allow for the round trip that a secret's TLS handshake adds to the other three.
+            let limit = if options.secret.is_some() { limit.0 / 3 * 4 } else { limit.0 };
+            return timeout(Duration::from_nanos(limit), Greeting::connect(&address, &options))
+                .await?;
+        };
+        let (near, far) = tokio::io::duplex(256 << 10);
+        tokio::spawn(async move {
+            let greeting = Greeting::accept(Box::new(far), &Guard::default()).await?;
+            connection::serve(greeting, handle, &PortShare::new(None)).await
+        });
+        let (stream, welcome) = Greeting::open(Box::new(near), &address, &options).await?;
+        Ok((stream, welcome, Ipv4Addr::LOCALHOST.into()))
+    }
+}
 
 /// The timer for [`ClientState::poll_timeout`].
 struct Alarm {
@@ -65,27 +101,27 @@ impl Alarm {
 pub(super) struct Driver {
     state: ClientState,
     options: ClientOptions,
-    /// `None` once all clones of the client are dropped.
-    requests: Option<Receiver<Request>>,
+    target: Target,
     /// The instant that `state` and all deadlines measure time from.
     start: Instant,
     #[cfg(feature = "rdma")]
     pub(super) dialer: Option<Dialer>,
-    /// See [`super::Client::transport`].
-    pub(super) transport: Arc<Mutex<Option<&'static str>>>,
 }
 
 impl Driver {
-    pub(super) fn new(options: ClientOptions, requests: Receiver<Request>, start: Instant) -> Self {
+    pub(super) fn new(options: ClientOptions, target: Target) -> Self {
         Self {
             state: ClientState::new(&options, crate::random()),
-            requests: Some(requests),
-            start,
+            target,
+            start: Instant::now(),
             #[cfg(feature = "rdma")]
             dialer: Dialer::new(&options),
-            transport: Arc::default(),
             options,
         }
+    }
+
+    pub(super) fn queue(&self) -> Arc<Queue> {
+        Arc::clone(&self.state.queue)
     }
 
     fn now(&self) -> Nanos {
@@ -113,7 +149,7 @@ impl Driver {
     }
 
     fn set_transport_name(&self, transport: Option<&'static str>) {
-        *self.transport.lock() = transport;
+        *self.state.queue.transport.lock() = transport;
     }
 
     /// Never resolves unless both ends support a transport other than TCP.
@@ -132,17 +168,13 @@ impl Driver {
         let mut idle_pause = IDLE_PAUSE_MIN;
         while !self.state.is_done() {
             let address = self.state.address().to_owned();
-            let options = self.options.clone();
-            // Allow for the round trip that a secret's TLS handshake adds to the other three.
-            let limit =
-                if options.secret.is_some() { CONNECT_TIMEOUT * 4 / 3 } else { CONNECT_TIMEOUT };
-            let attempt = timeout(limit, Greeting::connect(&address, &options));
-            let made = self.while_serving_callers(attempt).await;
-            let made = made.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            let limit = self.state.connect_timeout();
+            let attempt = self.target.clone().connect(address, self.options.clone(), limit);
+            let made = self.while_serving_callers(attempt).await?;
 
             let greeting = made.as_ref().map(|(_, message, _)| message);
-            if let Err(pause) = self.state.on_greeting(greeting) {
-                self.while_serving_callers(sleep(Duration::from_nanos(pause.0))).await;
+            if let Err(pause) = self.state.on_greeting(greeting, self.now()) {
+                self.while_serving_callers(sleep(Duration::from_nanos(pause.0))).await?;
                 let has_tried_all = pause > Nanos(0);
                 if has_tried_all && !self.state.has_requests() && !self.state.is_done() {
                     let _ = timeout(idle_pause, self.take_requests()).await;
@@ -155,32 +187,26 @@ impl Driver {
         None
     }
 
-    /// Awaits `future` while still accepting requests and enforcing deadlines.
-    async fn while_serving_callers<T>(&mut self, future: impl Future<Output = T>) -> T {
+    /// Awaits `future` while still accepting requests and enforcing deadlines. Returns `None` if
+    /// the client is closed first.
+    async fn while_serving_callers<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
         tokio::pin!(future);
         let mut alarm = Alarm::new(self.start);
-        loop {
+        while !self.state.is_done() {
             let due = self.state.poll_timeout(self.now());
             tokio::select! {
-                done = &mut future => return done,
+                done = &mut future => return Some(done),
                 () = self.take_requests() => {}
                 () = alarm.ring_by(due) => self.state.on_time(self.now()),
             }
         }
+        None
     }
 
-    /// Waits for a request, then drains the channel so that queued requests are sent as one group.
+    /// Waits for a request, then takes all that are queued.
     async fn take_requests(&mut self) {
-        let Some(requests) = &mut self.requests else { return std::future::pending().await };
-        let Some(first) = requests.recv().await else {
-            self.requests = None;
-            return self.state.close();
-        };
-        self.state.submit(first);
-        for _ in 0..requests.len() {
-            let Ok(request) = requests.try_recv() else { break };
-            self.state.submit(request);
-        }
+        poll_fn(|context| self.state.queue.poll_ready(context)).await;
+        self.state.take_requests(self.now());
     }
 
     /// Serves one connection until it closes. If a faster connection replaces it, the new one is
@@ -197,18 +223,32 @@ impl Driver {
         let mut out = BytesMut::new();
         let mut alarm = Alarm::new(self.start);
         let mut is_unflushed = false;
+        let mut scouts = JoinSet::new();
         loop {
             let now = self.now();
             match self.state.poll_transmit(&mut out, now) {
                 None => is_unflushed |= !out.is_empty(),
                 Some(Disconnect::Close) => {
-                    let _ = timeout(CONNECT_TIMEOUT, writer.write_all(&out)).await;
-                    let _ = writer.shutdown().await;
+                    let _ = timeout(CLOSE_TIMEOUT, async {
+                        writer.write_all(&out).await?;
+                        writer.shutdown().await
+                    })
+                    .await;
                     return Disconnect::Close;
                 }
                 Some(disconnect) => return disconnect,
             }
 
+            if let Some(address) = self.state.poll_scout(now) {
+                let limit = self.state.connect_timeout();
+                let attempt =
+                    self.target.clone().connect(address.clone(), self.options.clone(), limit);
+                scouts.spawn(async { attempt.await.map(|(_, welcome, _)| (address, welcome)) });
+            }
+
+            if incoming.capacity() - incoming.len() < READ_BYTES / 4 {
+                incoming.reserve(READ_BYTES);
+            }
             let due = self.state.poll_timeout(now);
             tokio::select! {
                 read = reader.read_buf(&mut incoming) => match read {
@@ -225,6 +265,13 @@ impl Driver {
                     Err(error) => return broken(error),
                 },
                 () = self.take_requests() => {}
+                Some(scouted) = scouts.join_next() => {
+                    if let Ok(Ok((address, welcome))) = scouted
+                        && let Some(disconnect) = self.state.on_scouted(&address, &welcome)
+                    {
+                        return disconnect;
+                    }
+                }
                 link = &mut upgrade => {
                     *upgraded = Some(link);
                     return Disconnect::Upgrade;
@@ -250,25 +297,17 @@ async fn write_some(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Client;
     use crate::Replica;
     use crate::options::StorageBackend;
-    use quorate_replica::Pending;
     use quorate_rig::machines::Counter;
-    use std::future::poll_fn;
-    use tokio::sync::mpsc::{Sender, channel};
 
     type Running = Pin<Box<dyn Future<Output = ()>>>;
 
-    fn start(address: String) -> (Sender<Request>, Running) {
-        let (requests, receiver) = channel(1);
-        let driver = Driver::new(ClientOptions::new([address]), receiver, Instant::now());
-        (requests, Box::pin(driver.run()))
-    }
-
-    fn propose(requests: &Sender<Request>, deadline: Nanos) -> Pending {
-        let (request, pending) = Request::new(b"+", None, deadline);
-        requests.try_send(request).unwrap();
-        pending
+    fn start(address: String) -> (Client, Running) {
+        let options = ClientOptions::new([address]);
+        let driver = Driver::new(options.clone(), Target::Network);
+        (Client::of(driver.queue(), &options, None), Box::pin(driver.run()))
     }
 
     /// Runs `driver` for a minute of tokio's paused clock, and returns how often it was polled.
@@ -290,12 +329,12 @@ mod tests {
         let builder = builder.storage_backend(StorageBackend::Memory);
         let replica = builder.start(Counter::default()).unwrap();
         quorate_rig::init(&replica.handle());
-        let (requests, mut driver) = start(replica.clients_address().unwrap().to_string());
+        let (client, mut driver) = start(replica.clients_address().unwrap().to_string());
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let wake_ups = runtime.block_on(async {
             tokio::select! {
-                reply = propose(&requests, Nanos::from_millis(60_000)) => assert!(reply.is_ok(), "{reply:?}"),
+                reply = client.propose(b"+") => assert!(reply.is_ok(), "{reply:?}"),
                 () = &mut driver => panic!("the client stopped"),
             }
             tokio::time::pause();
@@ -306,12 +345,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn disconnected_client_sleeps() {
-        let (requests, mut driver) = start("127.0.0.1:0".into());
+        let (client, mut driver) = start("127.0.0.1:0".into());
         let wake_ups = wake_ups_per_minute(&mut driver).await;
         assert!(wake_ups < 60, "{wake_ups} wake-ups");
 
         tokio::select! {
-            reply = propose(&requests, Nanos(0)) => assert!(reply.is_err()),
+            reply = client.with_timeout(Duration::ZERO).propose(b"+") => assert!(reply.is_err()),
             () = &mut driver => panic!("the client stopped"),
             () = sleep(Duration::from_millis(100)) => panic!("the request did not wake the client"),
         }

@@ -15,7 +15,7 @@
 //! proof on to a running replica. The client sends its proof first, so an unauthenticated
 //! connection never receives a MAC that it could use to guess the secret offline.
 
-use super::request::ClientOptions;
+use super::options::ClientOptions;
 use super::socket::Socket;
 use super::wire::{
     ClientMessage, Malformed, ReplicaMessage, VERSIONS, take_client_message, take_replica_message,
@@ -87,6 +87,8 @@ pub(crate) struct Greeting {
     pub(super) shard: Option<u16>,
     /// The version that the replica has chosen. A client learns it from the welcome instead.
     pub(super) version: u8,
+    /// The name in the client's certificate.
+    pub(super) principal: Option<String>,
     /// The channel binding of the TLS session, once there is one.
     binding: Option<[u8; 32]>,
     /// Everything that was sent and received so far.
@@ -96,7 +98,7 @@ pub(crate) struct Greeting {
 impl Greeting {
     fn new(stream: Box<dyn Duplex>, shard: Option<u16>) -> Self {
         let (incoming, exchanged) = Default::default();
-        Self { stream, incoming, shard, version: 0, binding: None, exchanged }
+        Self { stream, incoming, shard, version: 0, principal: None, binding: None, exchanged }
     }
 
     /// Starts TLS as the server. Also returns whether the client has presented a certificate.
@@ -107,7 +109,12 @@ impl Greeting {
         let session = stream.get_ref().1;
         let binding = Some(channel_binding(session)?);
         let has_certificate = session.peer_certificates().is_some();
-        Ok((Self { stream: Box::new(stream), binding, ..self }, has_certificate))
+        #[cfg(feature = "tls")]
+        let principal =
+            session.peer_certificates().and_then(|it| crate::tls::principal(it.first()?));
+        #[cfg(not(feature = "tls"))]
+        let principal = None;
+        Ok((Self { stream: Box::new(stream), binding, principal, ..self }, has_certificate))
     }
 
     async fn connect_tls(

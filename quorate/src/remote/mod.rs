@@ -5,6 +5,14 @@
 //! therefore send a command to any replica and safely retry it on another. Connections are secured
 //! with the client secret and the replica's TLS settings (see `handshake.rs`).
 //!
+//! ```text
+//! Client, Session, Feed --> queue --> ClientState <--> driver <== socket ==> connection <--> Calls
+//!                                      | route                                               |
+//!                                      | unnamed, named: a pipeline each                  Handle
+//!                                      | queries, feeds
+//! ```
+//! [`state::ClientState`] and [`calls::Calls`] do no I/O, so the simulator runs both ends.
+//!
 //! # Outcomes
 //!
 //! A command ends in one of three ways:
@@ -14,7 +22,7 @@
 //!   if every attempt was definitely refused.
 //! * Its outcome is *unknown*, because an attempt could still take effect when the deadline passed.
 //!   Every copy of the command carries that deadline, and the client's next group (a batch of its
-//!   commands) skips the command's number (rules S4 and S15).
+//!   commands) skips the command's number (rules S4 and S15). A named session ends instead (S20).
 //!
 //! The cluster closes idle sessions based on replicated time (rule S8). To stay clear of that, a
 //! client that has been idle for half the idle timeout switches to a new session, unless the
@@ -33,13 +41,21 @@
 //! the session table would grow without bound.
 
 mod application;
-mod call;
+mod batch;
+mod calls;
 mod client;
+mod connection;
 mod driver;
+mod feeds;
 mod handshake;
 mod listener;
+mod named;
+mod options;
+mod pipeline;
 mod port;
-mod request;
+mod queries;
+mod queue;
+mod route;
 mod session;
 mod socket;
 mod state;
@@ -47,23 +63,24 @@ mod state;
 mod stream_tasks;
 mod threads;
 mod traffic;
+mod unnamed;
 #[cfg(feature = "rdma")]
 mod upgrade;
 mod wire;
 
 /// Both ends of the protocol without any sockets, for use in the simulator.
 pub mod protocol {
-    pub use super::call::Call;
-    pub use super::request::Request;
+    pub use super::calls::Calls;
     pub use super::state::{ClientState, Disconnect};
-    pub use super::wire::{ClientMessage, ReplicaMessage, take_client_message};
+    pub use super::wire::{ClientMessage, Malformed, ReplicaMessage, take_client_message};
 }
 
+pub use calls::{FEEDS_MAX, IN_FLIGHT_MAX, TOPIC_BYTES_MAX};
 pub use client::{Client, ConnectError};
 pub(crate) use handshake::{Duplex, Greeting, Guard};
-pub use listener::{CLIENTS_MAX, IN_FLIGHT_MAX};
-pub use listener::{Listener, RouteError, Router};
-pub use request::{ClientNetwork, ClientOptions};
+pub use listener::{CLIENTS_MAX, Listener, RouteError, Router};
+pub use options::{ClientNetwork, ClientOptions, Prefer};
+pub use session::{Opening, Session};
 pub(crate) use socket::Socket;
 pub(crate) use threads::{PortThread, new_runtime};
 #[cfg(feature = "rdma")]

@@ -8,7 +8,7 @@ use quorate_transport_tcp::rustls;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -34,6 +34,8 @@ pub(super) struct Traffic {
     failures: AtomicU64,
     pub(super) commands: AtomicU64,
     pub(super) errors: AtomicU64,
+    /// The size of the replies that are waiting for their sockets.
+    pub(super) reply_bytes: AtomicUsize,
     lockout: LockoutDetector,
     on_failure: Notify,
 }

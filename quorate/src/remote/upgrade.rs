@@ -7,7 +7,7 @@
 //! opening, and the stream is as secure as the TCP connection.
 
 use super::handshake::{Accepted, Duplex, Greeting};
-use super::request::{ClientNetwork, ClientOptions};
+use super::options::{ClientNetwork, ClientOptions};
 use super::stream_tasks::StreamTasks;
 use super::wire::{ReplicaMessage, StreamOffer};
 use crate::builder::Device;

@@ -4,18 +4,25 @@
 //! frame    = length u32 (of what follows), kind u8, id u64, body
 //! client:    1 hello   body = "quorate", versions, shard u32 (all ones: none)   (id 0)
 //!            2 group   body = one group, as in quorate_consensus::batch
-//!            3 query   body = consistency u8 (0 linearizable, 1 stale), timeout_ms u32, item
+//!            3 queries body = consistency, timeout_ms u32, count u32, items
 //!            4 proof   body = code                                              (id 0)
-//!            5 cancel  no body: nobody waits for the query with this ID any more
+//!            5 cancel  no body: ends the queries or the subscription with this ID
+//!            6 open    body = session u64, ttl_ms u64, slot u64, name
+//!            7 subscribe body = position (20 bytes), topic
+//!            8 ping    no body
 //! replica:   1 welcome body = version u8, node u16, leader u16, command_bytes_max u32,
-//!                             cluster u64, configuration u64, count u16,
+//!                             election_timeout_us u32, cluster u64, configuration u64, count u16,
 //!                             count * (node u16, length u16, client address),
 //!                             length u32, application and shard as JSON,
 //!                             [port for streams u16, token u64]                  (id 0)
 //!            2 outcome body = leader u16, stamp_ms u64, status u8, rest by status
 //!            3 challenge no body;  4 proof body = code                          (id 0)
-//! status:    0 applied (items)  1 forgotten (count u32)  2 gap (expected u64)      3 no session
-//!            4 rejected (code u8, text)              5 unknown (code u8, text)
+//!            5 events  body = era u64, (slot u64, index u32, item)*
+//! consistency: 0 linearizable  1 stale  2 at least (slot u64)
+//! status:    0 applied (slot u64, items)              1 forgotten (slot u64, count u32)
+//!            2 gap (slot u64, expected u64)           3 no session (slot u64)
+//!            4 rejected (code u8, details)            5 unknown (code u8, details)
+//!            6 session ended (slot u64, reason u8)
 //! versions:  oldest u8, number of later ones u8
 //! ```
 //! The hello, the challenge and the refusal are the same in every version, except that a later
@@ -23,21 +30,40 @@
 //! speak, and uses it.
 //!
 //! All integers are little endian, and node 0 means none. Outcomes can arrive in any order, so each
-//! carries the ID of its group or query. A replica that refuses a connection sends an outcome with
+//! carries the ID of its request. A subscription gets events until it has used up its window, and
+//! then an outcome, after which the client subscribes again when it has room.
+//!
+//! A replica that refuses a connection sends an outcome with
 //! ID 0 instead of its proof or welcome. `stamp_ms` is the replica's replicated time, which the
 //! client uses to compute its groups' deadlines (rule S15).
 #![allow(missing_docs, reason = "the grammar above describes the messages and their fields")]
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quorate_consensus::NodeId;
-use quorate_replica::{Consistency, Failure, GroupOutcome, Reason};
+use quorate_consensus::session::Ended;
+use quorate_consensus::{NodeId, Slot};
+use quorate_replica::{Consistency, EventPage, Failure, GroupOutcome, Position, Reason};
 use quorate_transport::WireVersions;
 
 /// The versions of the client protocol that this release speaks.
-pub(crate) const VERSIONS: WireVersions = WireVersions { oldest: 2, newest: 2 };
+pub(crate) const VERSIONS: WireVersions = WireVersions { oldest: 3, newest: 3 };
 /// Maximum size of a frame from a replica: a full budget of replies, plus one more reply of the
 /// maximum size.
 pub(crate) const FRAME_BYTES_MAX: usize = 81 << 20;
+
+/// A subscription's outcome follows once it has been sent this much.
+pub(super) const WINDOW_BYTES: usize = 1 << 20;
+
+/// How much of a window `page` uses. The addition covers what it takes to queue a small one.
+pub(super) fn window_bytes(page: &EventPage) -> usize {
+    page.bytes() + 128
+}
+
+/// What became of a request, and the replica's applied slot at that point.
+pub(super) type Outcome = Result<(Slot, GroupOutcome), Failure>;
+
+const LINEARIZABLE: u8 = 0;
+const STALE: u8 = 1;
+const AT_LEAST: u8 = 2;
 
 const MAGIC: &[u8; 7] = b"quorate";
 const HEADER_BYTES: usize = 13;
@@ -48,8 +74,11 @@ pub enum ClientMessage {
     Hello { versions: WireVersions, shard: Option<u16> },
     Proof { code: Bytes },
     Group { id: u64, group: Bytes },
-    Query { id: u64, consistency: Consistency, timeout_ms: u32, item: Bytes },
+    Queries { id: u64, consistency: Consistency, timeout_ms: u32, count: u32, items: Bytes },
     Cancel { id: u64 },
+    Open { id: u64, session: u64, ttl_ms: u64, after: Slot, name: String },
+    Subscribe { id: u64, after: Position, topic: String },
+    Ping { id: u64 },
 }
 
 /// A message from a replica.
@@ -60,6 +89,7 @@ pub enum ReplicaMessage {
         node: NodeId,
         leader: Option<NodeId>,
         command_bytes_max: u32,
+        election_timeout_us: u32,
         cluster: Cluster,
         application: Bytes,
         streams: Option<StreamOffer>,
@@ -68,7 +98,11 @@ pub enum ReplicaMessage {
         id: u64,
         leader: Option<NodeId>,
         stamp_ms: u64,
-        outcome: Result<GroupOutcome, Failure>,
+        outcome: Outcome,
+    },
+    Events {
+        id: u64,
+        page: EventPage,
     },
     Challenge,
     Proof {
@@ -150,7 +184,41 @@ fn node(leader: Option<NodeId>) -> u16 {
     leader.map_or(0, |node| node.0)
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
+fn put_consistency(out: &mut BytesMut, consistency: Consistency) {
+    match consistency {
+        Consistency::Linearizable => out.put_u8(LINEARIZABLE),
+        Consistency::Stale => out.put_u8(STALE),
+        Consistency::AtLeast(slot) => {
+            out.put_u8(AT_LEAST);
+            out.put_u64_le(slot.0);
+        }
+        // The enum is non-exhaustive. The lint fails if this arm matches a real variant.
+        _ => unreachable!("every consistency has an encoding"),
+    }
+}
+
+fn take_consistency(body: &mut Bytes) -> Option<Consistency> {
+    match body.try_get_u8().ok()? {
+        LINEARIZABLE => Some(Consistency::Linearizable),
+        STALE => Some(Consistency::Stale),
+        AT_LEAST => Some(Consistency::AtLeast(Slot(body.try_get_u64_le().ok()?))),
+        _ => None,
+    }
+}
+
+fn take_position(body: &mut Bytes) -> Option<Position> {
+    let mut bytes = [0; 20];
+    body.try_copy_to_slice(&mut bytes).ok()?;
+    Some(Position::from_bytes(bytes))
+}
+
 impl ClientMessage {
+    /// Encodes a [`ClientMessage::Group`] whose group `write` appends.
+    pub(super) fn encode_group(out: &mut BytesMut, id: u64, write: impl FnOnce(&mut BytesMut)) {
+        frame(out, 2, id, write);
+    }
+
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         match self {
             Self::Hello { versions, shard } => frame(out, 1, 0, |out| {
@@ -160,12 +228,24 @@ impl ClientMessage {
             }),
             Self::Proof { code } => frame(out, 4, 0, |out| out.put_slice(code)),
             Self::Cancel { id } => frame(out, 5, *id, |_| {}),
-            Self::Group { id, group } => frame(out, 2, *id, |out| out.put_slice(group)),
-            Self::Query { id, consistency, timeout_ms, item } => frame(out, 3, *id, |out| {
-                out.put_u8(u8::from(*consistency == Consistency::Stale));
-                out.put_u32_le(*timeout_ms);
-                out.put_slice(item);
+            Self::Group { id, group } => Self::encode_group(out, *id, |out| out.put_slice(group)),
+            Self::Queries { id, consistency, timeout_ms, count, items } => {
+                frame(out, 3, *id, |out| {
+                    put_consistency(out, *consistency);
+                    out.put_u32_le(*timeout_ms);
+                    out.put_u32_le(*count);
+                    out.put_slice(items);
+                })
+            }
+            Self::Open { id, session, ttl_ms, after, name } => frame(out, 6, *id, |out| {
+                [*session, *ttl_ms, after.0].into_iter().for_each(|word| out.put_u64_le(word));
+                out.put_slice(name.as_bytes());
             }),
+            Self::Subscribe { id, after, topic } => frame(out, 7, *id, |out| {
+                out.put_slice(&after.to_bytes());
+                out.put_slice(topic.as_bytes());
+            }),
+            Self::Ping { id } => frame(out, 8, *id, |_| {}),
         }
     }
 
@@ -180,15 +260,26 @@ impl ClientMessage {
             2 => Some(Self::Group { id, group: body }),
             5 if body.is_empty() => Some(Self::Cancel { id }),
             4 => Some(Self::Proof { code: body }),
-            3 if body.len() >= 5 => {
-                let consistency = match body.get_u8() {
-                    0 => Consistency::Linearizable,
-                    1 => Consistency::Stale,
-                    _ => return None,
-                };
-                let timeout_ms = body.get_u32_le();
-                Some(Self::Query { id, consistency, timeout_ms, item: body })
-            }
+            3 => Some(Self::Queries {
+                id,
+                consistency: take_consistency(&mut body)?,
+                timeout_ms: body.try_get_u32_le().ok()?,
+                count: body.try_get_u32_le().ok()?,
+                items: body,
+            }),
+            6 if body.len() >= 24 => Some(Self::Open {
+                id,
+                session: body.get_u64_le(),
+                ttl_ms: body.get_u64_le(),
+                after: Slot(body.get_u64_le()),
+                name: String::from_utf8(body.into()).ok()?,
+            }),
+            7 => Some(Self::Subscribe {
+                id,
+                after: take_position(&mut body)?,
+                topic: String::from_utf8(body.into()).ok()?,
+            }),
+            8 if body.is_empty() => Some(Self::Ping { id }),
             _ => None,
         }
     }
@@ -202,6 +293,7 @@ impl ReplicaMessage {
                 node: own,
                 leader,
                 command_bytes_max,
+                election_timeout_us,
                 cluster,
                 application,
                 streams,
@@ -211,6 +303,7 @@ impl ReplicaMessage {
                     out.put_u16_le(own.0);
                     out.put_u16_le(node(*leader));
                     out.put_u32_le(*command_bytes_max);
+                    out.put_u32_le(*election_timeout_us);
                     cluster.encode(out);
                     out.put_u32_le(application.len() as u32);
                     out.put_slice(application);
@@ -225,24 +318,9 @@ impl ReplicaMessage {
             Self::Outcome { id, leader, stamp_ms, outcome } => frame(out, 2, *id, |out| {
                 out.put_u16_le(node(*leader));
                 out.put_u64_le(*stamp_ms);
-                match outcome {
-                    Ok(GroupOutcome::Applied(items)) => {
-                        out.put_u8(0);
-                        out.put_slice(items);
-                    }
-                    Ok(GroupOutcome::Forgotten { count }) => {
-                        out.put_u8(1);
-                        out.put_u32_le(*count);
-                    }
-                    Ok(GroupOutcome::Gap { expected }) => {
-                        out.put_u8(2);
-                        out.put_u64_le(*expected);
-                    }
-                    Ok(GroupOutcome::NoSession) => out.put_u8(3),
-                    Err(Failure::Rejected(reason)) => put_reason(out, 4, reason),
-                    Err(Failure::Unknown(reason)) => put_reason(out, 5, reason),
-                }
+                put_outcome(out, outcome);
             }),
+            Self::Events { id, page } => frame(out, 5, *id, |out| page.encode(out)),
         }
     }
 
@@ -253,6 +331,7 @@ impl ReplicaMessage {
                 node: NodeId(body.get_u16_le()),
                 leader: take_node(&mut body),
                 command_bytes_max: body.get_u32_le(),
+                election_timeout_us: body.try_get_u32_le().ok()?,
                 cluster: Cluster::decode(&mut body)?,
                 application: take_bytes(&mut body)?,
                 streams: match body.len() {
@@ -266,22 +345,48 @@ impl ReplicaMessage {
             2 if body.len() >= 11 => {
                 let leader = take_node(&mut body);
                 let stamp_ms = body.get_u64_le();
-                let outcome = match body.get_u8() {
-                    0 => Ok(GroupOutcome::Applied(body)),
-                    1 if body.len() == 4 => {
-                        Ok(GroupOutcome::Forgotten { count: body.get_u32_le() })
-                    }
-                    2 if body.len() == 8 => Ok(GroupOutcome::Gap { expected: body.get_u64_le() }),
-                    3 => Ok(GroupOutcome::NoSession),
-                    4 => Err(Failure::Rejected(take_reason(&mut body)?)),
-                    5 => Err(Failure::Unknown(take_reason(&mut body)?)),
-                    _ => return None,
-                };
-                Some(Self::Outcome { id, leader, stamp_ms, outcome })
+                Some(Self::Outcome { id, leader, stamp_ms, outcome: take_outcome(body)? })
             }
+            5 => Some(Self::Events { id, page: EventPage::decode(body)? }),
             _ => None,
         }
     }
+}
+
+fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
+    let (slot, outcome) = match outcome {
+        Ok(known) => known,
+        Err(Failure::Rejected(reason)) => return put_reason(out, 4, reason),
+        Err(Failure::Unknown(reason)) => return put_reason(out, 5, reason),
+    };
+    let (status, details): (u8, &[u8]) = match outcome {
+        GroupOutcome::Applied(items) => (0, items),
+        GroupOutcome::Forgotten { count } => (1, &count.to_le_bytes()),
+        GroupOutcome::Gap { expected } => (2, &expected.to_le_bytes()),
+        GroupOutcome::NoSession => (3, &[]),
+        GroupOutcome::Ended(why) => (6, &[*why as u8]),
+    };
+    out.put_u8(status);
+    out.put_u64_le(slot.0);
+    out.put_slice(details);
+}
+
+fn take_outcome(mut body: Bytes) -> Option<Outcome> {
+    let status = match body.try_get_u8().ok()? {
+        4 => return Some(Err(Failure::Rejected(take_reason(&mut body)?))),
+        5 => return Some(Err(Failure::Unknown(take_reason(&mut body)?))),
+        status => status,
+    };
+    let slot = Slot(body.try_get_u64_le().ok()?);
+    let outcome = match (status, body.len()) {
+        (0, _) => GroupOutcome::Applied(body),
+        (1, 4) => GroupOutcome::Forgotten { count: body.get_u32_le() },
+        (2, 8) => GroupOutcome::Gap { expected: body.get_u64_le() },
+        (3, 0) => GroupOutcome::NoSession,
+        (6, 1) => GroupOutcome::Ended(Ended::from_code(body[0])?),
+        _ => return None,
+    };
+    Some(Ok((slot, outcome)))
 }
 
 fn take_bytes(body: &mut Bytes) -> Option<Bytes> {
@@ -294,7 +399,7 @@ fn take_node(body: &mut Bytes) -> Option<NodeId> {
 }
 
 /// Reasons that are encoded by their position in this table. All others are sent as text.
-const REASONS: [Reason; 12] = [
+const REASONS: [Reason; 14] = [
     Reason::Busy,
     Reason::NoLeader,
     Reason::TimedOut,
@@ -307,22 +412,30 @@ const REASONS: [Reason; 12] = [
     Reason::NoCluster,
     Reason::Unavailable,
     Reason::Retired,
+    Reason::ForeignPosition,
+    Reason::ProtocolTooOld,
 ];
 
 /// The codes for reasons that are followed by text.
 const OTHER_REASON: u8 = 0;
 const QUERY_FAILED: u8 = u8::MAX;
+/// The codes for reasons that are followed by a position.
+const EVENTS_TRIMMED: u8 = u8::MAX - 1;
+const EVENTS_UNDONE: u8 = u8::MAX - 2;
 const TEXT_BYTES_MAX: usize = 4 << 10;
 
 fn put_reason(out: &mut BytesMut, status: u8, reason: &Reason) {
-    let (code, text) = match (reason, REASONS.iter().position(|known| known == reason)) {
-        (_, Some(index)) => (index as u8 + 1, String::new()),
-        (Reason::QueryFailed(cause), None) => (QUERY_FAILED, cause.clone()),
-        (_, None) => (OTHER_REASON, reason.to_string()),
+    // Truncate a text, because a panic message may quote a query of any length.
+    let short = |text: &str| text.as_bytes()[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_vec();
+    let (code, details) = match (reason, REASONS.iter().position(|known| known == reason)) {
+        (_, Some(index)) => (index as u8 + 1, Vec::new()),
+        (Reason::QueryFailed(cause), None) => (QUERY_FAILED, short(cause)),
+        (Reason::EventsTrimmed { resume }, None) => (EVENTS_TRIMMED, resume.to_bytes().into()),
+        (Reason::EventsUndone { resume }, None) => (EVENTS_UNDONE, resume.to_bytes().into()),
+        (_, None) => (OTHER_REASON, short(&reason.to_string())),
     };
     out.put_slice(&[status, code]);
-    // Truncate the text, because a panic message may quote a query of any length.
-    out.put_slice(&text.as_bytes()[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
+    out.put_slice(&details);
 }
 
 fn take_reason(body: &mut Bytes) -> Option<Reason> {
@@ -332,6 +445,8 @@ fn take_reason(body: &mut Bytes) -> Option<Reason> {
     match body.get_u8() {
         OTHER_REASON => Some(Reason::Remote(String::from_utf8_lossy(body).into_owned())),
         QUERY_FAILED => Some(Reason::QueryFailed(String::from_utf8_lossy(body).into_owned())),
+        EVENTS_TRIMMED => Some(Reason::EventsTrimmed { resume: take_position(body)? }),
+        EVENTS_UNDONE => Some(Reason::EventsUndone { resume: take_position(body)? }),
         code => REASONS.get(usize::from(code) - 1).cloned(),
     }
 }
@@ -381,121 +496,4 @@ pub(crate) fn take_replica_message(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-mod tests {
-    use super::*;
-
-    fn client_messages() -> Vec<ClientMessage> {
-        let item = Bytes::from_static(b"\x01a");
-        let versions = WireVersions { oldest: 2, newest: 5 };
-        vec![
-            ClientMessage::Hello { versions, shard: None },
-            ClientMessage::Hello { versions, shard: Some(0) },
-            ClientMessage::Group { id: 4, group: Bytes::from_static(b"anything") },
-            ClientMessage::Query {
-                id: 5,
-                consistency: Consistency::Stale,
-                timeout_ms: 1,
-                item: item.clone(),
-            },
-            ClientMessage::Query {
-                id: 6,
-                consistency: Consistency::Linearizable,
-                timeout_ms: 1,
-                item,
-            },
-            ClientMessage::Proof { code: Bytes::from_static(b"code") },
-            ClientMessage::Cancel { id: 8 },
-            ClientMessage::Hello { versions, shard: Some(2) },
-        ]
-    }
-
-    fn replica_messages() -> Vec<ReplicaMessage> {
-        let outcomes = [
-            Ok(GroupOutcome::Applied(Bytes::from_static(b"\x01a"))),
-            Ok(GroupOutcome::Forgotten { count: 3 }),
-            Ok(GroupOutcome::Gap { expected: 9 }),
-            Ok(GroupOutcome::NoSession),
-            Err(Failure::Rejected(Reason::NoLeader)),
-            Err(Failure::Rejected(Reason::QueryFailed("a panic".into()))),
-            Err(Failure::Unknown(Reason::Remote("words".into()))),
-        ];
-        let node = NodeId(3);
-        let leader = Some(NodeId(2));
-        let streams = Some(StreamOffer { port: 9, token: 5 });
-        let cluster = Cluster { id: 11, configuration: 4, members: vec![(node, "c:1".into())] };
-        let welcome = ReplicaMessage::Welcome {
-            version: 2,
-            node,
-            leader,
-            command_bytes_max: 77,
-            cluster,
-            application: Bytes::from_static(b"{}"),
-            streams,
-        };
-        let outcome =
-            |(id, outcome)| ReplicaMessage::Outcome { id, leader: None, stamp_ms: 8, outcome };
-        let proof = ReplicaMessage::Proof { code: Bytes::from_static(b"code") };
-        let greeting = [ReplicaMessage::Challenge, proof, welcome];
-        let later = [ReplicaMessage::Outcome {
-            id: 9,
-            leader,
-            stamp_ms: 8,
-            outcome: Ok(GroupOutcome::NoSession),
-        }];
-        greeting.into_iter().chain((1..).zip(outcomes).map(outcome)).chain(later).collect()
-    }
-
-    #[test]
-    fn frames_have_the_recorded_format() {
-        use quorate_support::assert_recorded;
-        fn encoded(encode: impl FnOnce(&mut BytesMut)) -> BytesMut {
-            let mut out = BytesMut::new();
-            encode(&mut out);
-            out
-        }
-        let requests = client_messages().into_iter().map(|it| encoded(|out| it.encode(out)));
-        assert_recorded("client-requests-2.hex", requests);
-        let replies = replica_messages().into_iter().map(|it| encoded(|out| it.encode(out)));
-        assert_recorded("client-replies-2.hex", replies);
-        // A reason's code is its position in the table.
-        assert_recorded("client-reasons.hex", REASONS.map(|reason| format!("{reason:?}")));
-    }
-
-    #[test]
-    fn frames_are_decoded_from_partial_reads() {
-        let mut stream = BytesMut::new();
-        client_messages().iter().for_each(|ask| ask.encode(&mut stream));
-        let mut arrived = BytesMut::new();
-        let mut seen = Vec::new();
-        for byte in stream {
-            arrived.put_u8(byte);
-            seen.extend(take_client_message(&mut arrived, FRAME_BYTES_MAX).unwrap());
-        }
-        assert_eq!(seen, client_messages());
-        let mut stream = BytesMut::new();
-        replica_messages().iter().for_each(|answer| answer.encode(&mut stream));
-        let mut seen = Vec::new();
-        while let Some(answer) = take_replica_message(&mut stream).unwrap() {
-            seen.push(answer);
-        }
-        assert_eq!(seen, replica_messages());
-        assert!(stream.is_empty());
-    }
-
-    #[test]
-    fn other_protocols_are_rejected_by_their_first_bytes() {
-        for text in ["GET / HTTP/1.1\r\n\r\n", "*1\r\n$4\r\nPING\r\n", "\0\0\0\0\0"] {
-            assert_eq!(
-                take_client_message(&mut BytesMut::from(text), FRAME_BYTES_MAX),
-                Err(Malformed),
-                "{text:?}"
-            );
-        }
-        let mut frame = BytesMut::new();
-        frame.put_u32_le(9);
-        frame.put_u8(77);
-        frame.put_u64_le(1);
-        assert_eq!(take_replica_message(&mut frame), Err(Malformed));
-    }
-}
+mod tests;

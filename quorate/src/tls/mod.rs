@@ -30,6 +30,8 @@ pub use handshake::server_name;
 pub(crate) use monitor::Monitor;
 pub use pem::read_certificates;
 pub use quorate_transport_tcp::{TlsConfig, provider, rustls};
+#[cfg(feature = "client")]
+pub(crate) use validity::principal;
 
 use crate::Builder;
 use crate::status::Problem;

@@ -11,15 +11,25 @@
 //! A format with field names, such as CBOR, would not help. An old binary would silently ignore
 //! unknown fields and diverge.
 
+mod client;
 mod digest;
+mod feed;
 mod identity;
 mod limits;
 mod probe;
+#[cfg(feature = "client")]
+mod session;
 mod shape;
 
+pub use client::{TypedClient, TypedPending, TypedPendingWithSlot};
+pub use feed::{TypedEvent, TypedFeed};
+#[cfg(feature = "client")]
+pub use session::TypedSession;
+
+use crate::session::{Ended, SessionInfo};
 use crate::{
-    AnyStateMachine, AnyView, Bytes, BytesMut, CheckpointView, Consistency, Context, Describer,
-    Failure, Handle, Pending, Reason, StateMachine,
+    AnyStateMachine, AnyView, Bytes, BytesMut, CheckpointView, Context, Describer, Failure, Reason,
+    StateMachine,
 };
 use bytes::{Buf, BufMut};
 use postcard::ser_flavors::Flavor;
@@ -29,12 +39,9 @@ use quorate_replica::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::{self, Debug};
-use std::future::Future;
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
 use std::ops::RangeInclusive;
-use std::pin::Pin;
-use std::task::Poll;
 
 /// The first byte of a command.
 const COMMAND: u8 = 0;
@@ -94,7 +101,7 @@ const REFUSED: u8 = 1;
 /// To add a command, add a variant at the end of its enum, raise the end of
 /// [`VERSIONS`](Self::VERSIONS), and return that version from [`version_of`](Self::version_of).
 /// The command is rejected with [`Reason::Undecodable`] until you call
-/// [`Handle::activate`]. If the release also changes the state's type, implement
+/// [`crate::Handle::activate`]. If the release also changes the state's type, implement
 /// [`to_checkpoint`](Self::to_checkpoint) and [`from_checkpoint`](Self::from_checkpoint).
 /// `docs/operating/upgrade.md` has an example and the whole procedure.
 pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'static {
@@ -180,6 +187,25 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
         Ok(())
     }
 
+    /// See [`StateMachine::session_opened`].
+    fn session_opened(
+        &mut self,
+        _context: &TypedContext<Self>,
+        _session: &SessionInfo,
+    ) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::session_ended`].
+    fn session_ended(
+        &mut self,
+        _context: &TypedContext<Self>,
+        _session: &SessionInfo,
+        _why: Ended,
+    ) -> io::Result<()> {
+        Ok(())
+    }
+
     /// See [`StateMachine::view`].
     fn view(&self) -> io::Result<AnyView> {
         no_view()
@@ -194,6 +220,25 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
 /// `missing_trait_methods` checks the methods), and convert with `TypedContext::from(**context)`.
 /// Unit tests create a context with `from` as well.
 pub struct TypedContext<M>(Context, PhantomData<fn() -> M>);
+
+impl<M> TypedContext<M> {
+    /// Encodes `event`, and sends it to the subscribers of `topic`. All events of a topic should
+    /// have one type, which you pass to [`TypedClient::subscribe_to`].
+    ///
+    /// # Panics
+    /// Same as [`Context::emit`], and if the type uses a serde feature that postcard doesn't support.
+    pub fn emit<E: Serialize + ?Sized>(&self, topic: &str, event: &E) {
+        // Most events fit here, and then need no allocation.
+        match postcard::to_slice(event, &mut [0; 256]) {
+            Ok(payload) => self.0.emit(topic, payload),
+            Err(_) => {
+                let mut payload = BytesMut::new();
+                put_value(&event, &mut payload).expect("the event can be encoded");
+                self.0.emit(topic, &payload);
+            }
+        }
+    }
+}
 
 impl<M> From<Context> for TypedContext<M> {
     fn from(context: Context) -> Self {
@@ -306,7 +351,7 @@ impl<M: TypedStateMachine> Typed<M> {
         &self.0.machine
     }
 
-    /// Encodes a command for [`Handle::propose`].
+    /// Encodes a command for [`crate::Handle::propose`].
     ///
     /// # Errors
     /// Fails if the type uses a serde feature that postcard doesn't support.
@@ -317,7 +362,7 @@ impl<M: TypedStateMachine> Typed<M> {
         Ok(bytes.freeze())
     }
 
-    /// Encodes a query for [`Handle::query`].
+    /// Encodes a query for [`crate::Handle::query`].
     ///
     /// # Errors
     /// Fails if the type uses a serde feature that postcard doesn't support.
@@ -352,7 +397,7 @@ impl<M: TypedStateMachine> Adapter<M> {
 
     /// Applies a command that is not one of `M`'s.
     #[cold]
-    fn apply_foreign(&mut self, command: &[u8], reply: &mut BytesMut) {
+    fn apply_foreign(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         let activation =
             command.strip_prefix(UNVERSIONED_ACTIVATION).filter(|_| self.is_unversioned);
         match activation.map(decode_all::<u32>) {
@@ -360,7 +405,13 @@ impl<M: TypedStateMachine> Adapter<M> {
                 self.version_min = self.version_min.max(version);
                 put_reply(&(), reply);
             }
-            _ => reply.put_u8(REFUSED),
+            _ => {
+                reply.put_u8(REFUSED);
+                // The session's next command must not take effect without this one (rule S20).
+                if let Some(session) = context.session() {
+                    context.end_session(session.name());
+                }
+            }
         }
     }
 }
@@ -433,7 +484,7 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
         // Decoding runs the application's code, but cannot change the state.
         match guard(|| Typed::<M>::decode_command(command).filter(is_active)).ok().flatten() {
             Some(command) => put_reply(&self.machine.apply(&context, command), reply),
-            None => self.apply_foreign(command, reply),
+            None => self.apply_foreign(&context, command, reply),
         }
     }
 
@@ -496,6 +547,19 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
         self.machine.enter_new_cluster(&self.context(context))
     }
 
+    fn session_opened(&mut self, context: &Context, session: &SessionInfo) -> io::Result<()> {
+        self.machine.session_opened(&self.context(context), session)
+    }
+
+    fn session_ended(
+        &mut self,
+        context: &Context,
+        session: &SessionInfo,
+        why: Ended,
+    ) -> io::Result<()> {
+        self.machine.session_ended(&self.context(context), session, why)
+    }
+
     fn checkpoint_format(&self) -> Option<u32> {
         M::COMPARES_STATES.then_some(*M::VERSIONS.end())
     }
@@ -524,136 +588,6 @@ fn write_checkpoint<M: TypedStateMachine>(
     M::from_checkpoint(&image, version).map_err(unsupported)?;
     out.write_all([version.to_le_bytes(); 2].as_flattened())?;
     out.write_all(&image)
-}
-
-/// Sends typed requests to a [`Typed`] state machine.
-///
-/// Create one with `from`, either from the [`Handle`] of a replica in this process or from a
-/// [`Client`](crate::Client) that is connected to a remote cluster.
-pub struct TypedClient<M> {
-    requests: Requests,
-    machine: PhantomData<fn() -> M>,
-}
-
-#[derive(Clone, Debug)]
-enum Requests {
-    Local(Handle),
-    #[cfg(feature = "client")]
-    Remote(crate::Client),
-}
-
-impl<M: TypedStateMachine> TypedClient<M> {
-    /// Returns a clone whose requests use this timeout. See [`Handle::with_timeout`].
-    #[must_use]
-    pub fn with_timeout(&self, timeout: std::time::Duration) -> Self {
-        let requests = match &self.requests {
-            Requests::Local(handle) => Requests::Local(handle.with_timeout(timeout)),
-            #[cfg(feature = "client")]
-            Requests::Remote(client) => Requests::Remote(client.with_timeout(timeout)),
-        };
-        Self { requests, machine: PhantomData }
-    }
-
-    /// Executes a command. The returned future resolves to the reply once the command has been
-    /// committed and applied.
-    #[must_use]
-    pub fn execute(&self, command: &M::Command) -> TypedPending<M::Reply> {
-        TypedPending::new(Typed::<M>::encode_command(command), |bytes| match &self.requests {
-            Requests::Local(handle) => handle.propose(bytes),
-            #[cfg(feature = "client")]
-            Requests::Remote(client) => client.request(bytes, None, Some(identity::of_client::<M>)),
-        })
-    }
-
-    /// Runs a read-only query with the given consistency.
-    #[must_use]
-    pub fn query(&self, query: &M::Query, consistency: Consistency) -> TypedPending<M::Answer> {
-        TypedPending::new(Typed::<M>::encode_query(query), |bytes| match &self.requests {
-            Requests::Local(handle) => handle.query(bytes, consistency),
-            #[cfg(feature = "client")]
-            Requests::Remote(client) => {
-                client.request(bytes, Some(consistency), Some(identity::of_client::<M>))
-            }
-        })
-    }
-}
-
-impl<M> From<Handle> for TypedClient<M> {
-    fn from(handle: Handle) -> Self {
-        Self { requests: Requests::Local(handle), machine: PhantomData }
-    }
-}
-
-#[cfg(feature = "client")]
-impl<M> From<crate::Client> for TypedClient<M> {
-    fn from(client: crate::Client) -> Self {
-        Self { requests: Requests::Remote(client), machine: PhantomData }
-    }
-}
-
-impl<M> Clone for TypedClient<M> {
-    fn clone(&self) -> Self {
-        Self { requests: self.requests.clone(), machine: PhantomData }
-    }
-}
-
-impl<M> Debug for TypedClient<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("TypedClient").field(&self.requests).finish()
-    }
-}
-
-/// The pending reply to a typed request. Await it, or call [`TypedPending::wait`] outside async
-/// code.
-#[derive(Debug)]
-pub struct TypedPending<T> {
-    pending: Pending,
-    reply: PhantomData<fn() -> T>,
-}
-
-impl<T: DeserializeOwned> TypedPending<T> {
-    fn new(request: io::Result<Bytes>, send: impl FnOnce(&[u8]) -> Pending) -> Self {
-        match request {
-            Ok(bytes) => Self { pending: send(&bytes), reply: PhantomData },
-            Err(_) => Self::rejected(Reason::Undecodable),
-        }
-    }
-
-    fn rejected(reason: Reason) -> Self {
-        let (responder, pending) = quorate_replica::Responder::channel();
-        responder.send(Err(Failure::Rejected(reason)));
-        Self { pending, reply: PhantomData }
-    }
-
-    /// Blocks the current thread until the request completes.
-    ///
-    /// # Errors
-    /// Returns a [`Failure`], which tells you whether the request may have taken effect.
-    /// [`Reason::Undecodable`] means that the replicas rejected the request, or that the reply has
-    /// a different type.
-    ///
-    /// # Panics
-    /// Panics if called inside an async runtime. Await the future there instead.
-    pub fn wait(self) -> Result<T, Failure> {
-        decode_reply(&self.pending.wait()?)
-    }
-
-    /// Like [`TypedPending::wait`], but busy-polls for up to `limit` first. See
-    /// [`Pending::spin_wait`].
-    ///
-    /// # Errors
-    /// Fails for the same reasons as [`TypedPending::wait`].
-    pub fn spin_wait(self, limit: std::time::Duration) -> Result<T, Failure> {
-        decode_reply(&self.pending.spin_wait(limit)?)
-    }
-}
-
-impl<T: DeserializeOwned> Future for TypedPending<T> {
-    type Output = Result<T, Failure>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut std::task::Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.pending).poll(context).map(|reply| decode_reply(&reply?))
-    }
 }
 
 fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, Failure> {

@@ -2,6 +2,7 @@
 //! in `pmem-log/checkpoint-format.md`.
 
 use crate::checkpoint::view::{CheckpointView, Pieces};
+use crate::events::retained::Retained;
 use crate::state::durable::Durable;
 use crate::state::omissions::Omissions;
 use crate::state::parts::SplitBatch;
@@ -28,6 +29,9 @@ const OMISSIONS: u8 = 4;
 const PART: u8 = 5;
 /// Only written from protocol version 3 on, because older releases reject it.
 const APPLICATION: u8 = 6;
+/// These two are only written from protocol version 4 on.
+const EXTENSION: u8 = 7;
+const EVENTS: u8 = 8;
 
 /// How an image represents the state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,13 +82,15 @@ pub(crate) struct Preamble {
     pub(crate) parts: SplitBatch,
     /// The encoded identity of the application (rule V7).
     pub(crate) application: Option<Bytes>,
+    /// The nanoseconds of [`Head::time_ms`].
+    pub(crate) fraction_ns: u32,
+    pub(crate) events: Retained,
 }
 
 impl Preamble {
     /// A preamble of a state without sessions.
     pub(crate) fn empty(id: CheckpointId, configurations: Configurations) -> Self {
-        let sessions = SessionTable::new();
-        let session_times = sessions.times();
+        let session_times = SessionTable::new().times();
         let contents = Contents::View;
         let head = Head {
             id,
@@ -96,8 +102,30 @@ impl Preamble {
             configurations,
             contents,
         };
-        let (omissions, parts) = Default::default();
-        Self { head, sessions, omissions, parts, application: None }
+        Self::of_head(head)
+    }
+
+    fn of_head(head: Head) -> Self {
+        let sessions = SessionTable::restored(head.session_times);
+        let (omissions, parts, events) = Default::default();
+        Self { head, sessions, omissions, parts, application: None, fraction_ns: 0, events }
+    }
+
+    /// Encodes what protocol version 4 adds to the head, if that version is active.
+    fn extension(&self) -> Option<BytesMut> {
+        let mut out = BytesMut::new();
+        self.sessions.extension()?.into_iter().for_each(|word| out.put_u64_le(word));
+        out.put_u32_le(self.fraction_ns);
+        self.events.put_head(&mut out);
+        Some(out)
+    }
+
+    fn restore_extension(&mut self, mut section: Bytes) -> Option<()> {
+        let words = [section.try_get_u64_le().ok()?, section.try_get_u64_le().ok()?];
+        self.sessions.restore_extension(words);
+        self.fraction_ns = section.try_get_u32_le().ok()?;
+        self.events = Retained::decode_head(section)?;
+        Some(())
     }
 
     /// Restores `machine` from the rest of the image.
@@ -262,6 +290,8 @@ impl Head {
 pub(crate) struct Source {
     head: Option<Head>,
     application: Option<Bytes>,
+    extension: Option<BytesMut>,
+    events: Retained,
     omissions: Omissions,
     parts: SplitBatch,
     sessions: SessionTable,
@@ -272,10 +302,13 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) fn new(preamble: Preamble, view: CheckpointView) -> Self {
-        let Preamble { head, sessions, omissions, parts, application } = preamble;
+        let extension = preamble.extension();
+        let Preamble { head, sessions, omissions, parts, application, events, .. } = preamble;
         Self {
             head: Some(head),
             application,
+            extension,
+            events,
             omissions,
             parts,
             sessions,
@@ -296,9 +329,17 @@ impl Source {
             if let Some(application) = &self.application {
                 put_section(out, APPLICATION, application);
             }
+            if let Some(extension) = &self.extension {
+                put_section(out, EXTENSION, extension);
+            }
             if !self.omissions.is_empty() {
                 put_section(out, OMISSIONS, &self.omissions.encode());
             }
+            return true;
+        }
+
+        if let Some(runs) = self.events.take_runs() {
+            put_section(out, EVENTS, &runs);
             return true;
         }
 
@@ -348,43 +389,38 @@ pub(crate) fn read_head(image: &mut dyn Read) -> io::Result<Head> {
 
 /// Reads everything before the state machine's bytes.
 pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
-    let head = read_head(image)?;
-    let mut sessions = SessionTable::restored(head.session_times);
-    let mut omissions = Omissions::default();
-    let mut parts = SplitBatch::default();
-    let mut application = None;
+    let mut preamble = Preamble::of_head(read_head(image)?);
     loop {
-        match read_section(image)? {
-            (APPLICATION, section) => application = Some(section),
+        let (is_valid, subject) = match read_section(image)? {
+            (APPLICATION, section) => {
+                preamble.application = Some(section);
+                continue;
+            }
+            (EXTENSION, section) => {
+                (preamble.restore_extension(section).is_some(), "the header of its events")
+            }
+            (EVENTS, section) => (preamble.events.add_runs(section).is_some(), "one of its events"),
             (OMISSIONS, section) => {
-                let decoded = Omissions::decode(section);
-                omissions = decoded.ok_or_else(|| {
-                    malformed("the checkpoint is corrupt: its list of skipped commands is invalid")
-                })?;
+                let decoded = Omissions::decode(section).map(|it| preamble.omissions = it);
+                (decoded.is_some(), "its list of skipped commands")
             }
-            (PART, section) => {
-                if !parts.add(&section.into()) {
-                    return Err(malformed(
-                        "the checkpoint is corrupt: its copy of a partly replicated batch of \
-                         commands is invalid",
-                    ));
-                }
-            }
+            (PART, section) => (
+                preamble.parts.add(&section.into()),
+                "its copy of a partly replicated batch of commands",
+            ),
             (SESSION, section) => {
-                let taken = sessions.take_next(section);
-                taken.ok_or_else(|| {
-                    malformed("the checkpoint is corrupt: it contains an invalid session")
-                })?;
+                (preamble.sessions.take_next(section).is_some(), "one of its sessions")
             }
-            (MACHINE, section) if section.is_empty() => {
-                return Ok(Preamble { head, sessions, omissions, parts, application });
-            }
+            (MACHINE, section) if section.is_empty() => return Ok(preamble),
             _ => {
                 return Err(malformed(
                     "the checkpoint has a section that this version does not support; use a newer \
-                 version",
+                     version",
                 ));
             }
+        };
+        if !is_valid {
+            return Err(malformed(&format!("the checkpoint is corrupt: {subject} is invalid")));
         }
     }
 }
@@ -406,7 +442,7 @@ fn read_section(image: &mut dyn Read) -> io::Result<(u8, Bytes)> {
     Ok((header[0], section.into()))
 }
 
-fn malformed(what: &'static str) -> io::Error {
+fn malformed(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
@@ -445,7 +481,7 @@ mod tests {
         let mut parts = SplitBatch::default();
         let part = quorate_consensus::batch::Part { total: 9, offset: 0, bytes: b"part" };
         parts.add(&part.to_batch().into());
-        Preamble { head, sessions, omissions, parts, application: None }
+        Preamble { sessions, omissions, parts, ..Preamble::of_head(head) }
     }
 
     #[test]

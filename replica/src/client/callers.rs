@@ -6,7 +6,7 @@ use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{Body, Caller, LocalIds, Proposal};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::take_item;
-use quorate_consensus::{Nanos, ReplyPayload};
+use quorate_consensus::{Nanos, ReplyPayload, Slot};
 use std::collections::VecDeque;
 
 /// Passes outcomes to their callers.
@@ -15,6 +15,8 @@ pub(crate) struct Callers {
     /// Outcomes that the front end has not collected yet. This queue needs no limit of its own,
     /// because it has one entry per proposal and the inbox limits those.
     pub(crate) outcomes: VecDeque<LocalOutcome>,
+    /// The slot whose replies are being delivered.
+    pub(crate) slot: Slot,
     /// Short replies for other threads, which would otherwise need an allocation each.
     copies: BytesMut,
     /// Failures to report later. There are at most as many as fit in one command window.
@@ -45,10 +47,8 @@ impl Callers {
         let LocalIds { first, rest, framing } = match caller {
             Caller::Local(ids) => ids,
             Caller::Handle(completer) => {
-                if let Some(relay) = completer.reply(self.share(replies, items)) {
-                    self.relays.push_back((now + RELAY_TIMEOUT, relay));
-                }
-                return;
+                let relay = completer.reply(self.share(replies, items), self.slot);
+                return self.watch(relay, now);
             }
         };
 
@@ -69,6 +69,12 @@ impl Callers {
         if !is_sole {
             rest.into_iter().for_each(reply_to);
         }
+    }
+
+    /// Gives the callers of a batch time to wake each other.
+    #[inline]
+    pub(crate) fn watch(&mut self, relay: Option<Relay>, now: Nanos) {
+        self.relays.extend(relay.map(|relay| (now + RELAY_TIMEOUT, relay)));
     }
 
     /// When [`Callers::finish_relays`] is next due.
@@ -97,7 +103,7 @@ impl Callers {
         if let Body::Proposal(Proposal { caller, .. }) = body {
             return self.fail(caller, failure);
         }
-        self.failed += 1;
+        self.failed += u64::from(body.requests());
         self.last_failure = Some(failure.clone());
         body.fail(failure);
     }

@@ -13,8 +13,6 @@ use quorate_consensus::batch::{BATCH_HEADER_BYTES, GROUP_HEADER_BYTES, take_item
 use quorate_transport::Buffer;
 use std::ops::Deref;
 
-/// The maximum size of an item's length prefix.
-pub(crate) const LENGTH_BYTES_MAX: usize = 5;
 /// The headers of a batch with one group.
 pub(crate) const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
 
@@ -130,6 +128,14 @@ impl Commands {
     pub(crate) fn detach(&mut self) {
         if matches!(self.storage, Storage::Writable(_)) && self.len() < Self::LARGE_BYTES {
             *self = Bytes::copy_from_slice(self).into();
+        }
+    }
+
+    /// The items alone, without their neighbours' chunk.
+    pub(crate) fn into_bytes(self) -> Bytes {
+        match self.storage {
+            Storage::Shared(bytes) => bytes.slice(self.headroom..),
+            Storage::Writable(_) => Bytes::copy_from_slice(&self),
         }
     }
 

@@ -19,8 +19,8 @@ use super::outcome::{Failure, Reason};
 use super::sync::atomic::{AtomicBool, Ordering};
 use super::sync::{DIRECT_WAKES_MAX, Mutex};
 use bytes::Bytes;
-use quorate_consensus::Value;
 use quorate_consensus::batch::take_item;
+use quorate_consensus::{Slot, Value};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
@@ -59,6 +59,7 @@ struct BatchReplies {
     items: Bytes,
     /// Where the replies of the second and later callers start.
     starts: Vec<u32>,
+    slot: Slot,
 }
 
 #[derive(Debug, Default)]
@@ -77,13 +78,13 @@ enum State {
     Idle,
     Waiting(Waker),
     /// This caller has its own outcome.
-    Done(Box<Outcome>),
+    Done(Box<(Outcome, Slot)>),
     Gone,
 }
 
 /// The replica's end of a completion. If it is dropped unused, its callers' outcome is unknown.
 #[derive(Debug, Default)]
-pub(crate) struct Completer {
+pub struct Completer {
     completion: Arc<Completion>,
     /// The positions of the callers that it has yet to answer.
     callers: Range<u32>,
@@ -92,7 +93,7 @@ pub(crate) struct Completer {
 
 /// Lets the replica finish a relay that its callers have not finished.
 #[derive(Debug)]
-pub(crate) struct Relay(Arc<Completion>);
+pub struct Relay(Arc<Completion>);
 
 /// One caller's end of a completion.
 #[derive(Debug)]
@@ -102,17 +103,19 @@ pub(crate) struct Ticket {
     /// [`Framing::Items`] unless the caller changes it.
     pub(crate) framing: Framing,
     is_redeemed: bool,
+    /// The slot of its reply, once it is redeemed.
+    pub(crate) slot: Slot,
 }
 
 impl BatchReplies {
-    fn new(items: Bytes, callers: u32) -> Self {
+    fn new(items: Bytes, callers: u32, slot: Slot) -> Self {
         let mut rest = &items[..];
         let next_start = |_| {
             take_item(&mut rest);
             (items.len() - rest.len()) as u32
         };
         let starts = (1..callers).map(next_start).collect();
-        Self { items, starts }
+        Self { items, starts, slot }
     }
 
     /// The reply for one caller. Only a batch's sole caller can have several items.
@@ -211,17 +214,25 @@ impl Completer {
         let position = self.callers.end;
         self.callers.end += 1;
         let completion = Arc::clone(&self.completion);
-        Ticket { completion, position, framing: Framing::Items, is_redeemed: false }
+        Ticket {
+            completion,
+            position,
+            framing: Framing::Items,
+            is_redeemed: false,
+            slot: Slot::ZERO,
+        }
     }
 
     /// The number of callers.
     #[inline]
-    pub(crate) fn callers(&self) -> u32 {
+    #[must_use]
+    pub fn callers(&self) -> u32 {
         self.callers.end - self.callers.start
     }
 
     /// Removes the first `count` callers, and returns a completer for them.
-    pub(crate) fn split_to(&mut self, count: u32) -> Self {
+    #[must_use]
+    pub fn split_to(&mut self, count: u32) -> Self {
         let callers = self.callers.start..self.callers.start + count;
         self.callers.start = callers.end;
         self.is_split = true;
@@ -229,7 +240,8 @@ impl Completer {
     }
 
     /// The number of callers that have dropped their tickets.
-    pub(crate) fn gone(&self) -> u32 {
+    #[must_use]
+    pub fn gone(&self) -> u32 {
         if !self.completion.has_gone.load(Ordering::Relaxed) {
             return 0;
         }
@@ -238,17 +250,18 @@ impl Completer {
         self.callers.clone().filter(is_gone).count() as u32
     }
 
-    /// Sends the replies, as items. If this returns a [`Relay`], drop it soon to wake any callers
+    /// Sends the replies from `slot`, as items. If this returns a [`Relay`], drop it soon to wake any callers
     /// that are still waiting.
     #[must_use]
-    pub(crate) fn reply(mut self, items: Bytes) -> Option<Relay> {
-        let replies = BatchReplies::new(items, self.callers());
+    pub fn reply(mut self, items: Bytes, slot: Slot) -> Option<Relay> {
+        let replies = BatchReplies::new(items, self.callers(), slot);
         self.complete(Ok(replies));
         let needs_relay = self.completion.needs_relay.load(Ordering::Relaxed);
         needs_relay.then(|| Relay(Arc::clone(&self.completion)))
     }
 
-    pub(crate) fn fail(mut self, failure: Failure) {
+    /// Sends the same failure to all callers.
+    pub fn fail(mut self, failure: Failure) {
         self.complete(Err(failure));
     }
 
@@ -258,8 +271,8 @@ impl Completer {
         if self.is_split {
             for (index, position) in (0..).zip(positions) {
                 let own = match &outcome {
-                    Ok(replies) => replies.of(index, Framing::Items),
-                    Err(failure) => Err(failure.clone()),
+                    Ok(replies) => (replies.of(index, Framing::Items), replies.slot),
+                    Err(failure) => (Err(failure.clone()), Slot::ZERO),
                 };
                 let old = completion.callers.lock().replace(position, State::Done(Box::new(own)));
                 if let State::Waiting(waker) = old {
@@ -292,7 +305,8 @@ impl Drop for Completer {
 impl Relay {
     /// Whether all callers have been woken.
     #[inline]
-    pub(crate) fn is_finished(&self) -> bool {
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
         !self.0.needs_relay.load(Ordering::Relaxed)
     }
 }
@@ -313,7 +327,10 @@ impl Ticket {
         self.completion.relay();
         self.is_redeemed = true;
         Some(match outcome {
-            Ok(replies) => replies.of(self.position, self.framing),
+            Ok(replies) => {
+                self.slot = replies.slot;
+                replies.of(self.position, self.framing)
+            }
             Err(failure) => Err(failure.clone()),
         })
     }
@@ -335,14 +352,16 @@ impl Ticket {
             return self.poll(context);
         }
         let old = callers.replace(self.position, State::Waiting(waker));
-        let State::Done(outcome) = old else {
+        let State::Done(done) = old else {
             drop(callers);
             return Poll::Pending;
         };
         let _waker = callers.replace(self.position, State::Idle);
         drop(callers);
         self.is_redeemed = true;
-        Poll::Ready(outcome.and_then(|items| BatchReplies::new(items, 1).of(0, self.framing)))
+        let (outcome, slot) = *done;
+        self.slot = slot;
+        Poll::Ready(outcome.and_then(|items| BatchReplies::new(items, 1, slot).of(0, self.framing)))
     }
 
     #[cold]
@@ -378,7 +397,7 @@ mod tests {
         put_item(&mut items, &vec![0; Value::LARGE_BYTES]);
         let items = items.freeze();
 
-        let short = BatchReplies::new(items.clone(), 2).of(0, Framing::Bare);
+        let short = BatchReplies::new(items.clone(), 2, Slot::ZERO).of(0, Framing::Bare);
         assert!(short.is_ok_and(|reply| reply == "short" && items.is_unique()));
     }
 }

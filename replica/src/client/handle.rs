@@ -1,19 +1,22 @@
 //! [`Handle`], the interface for clients in the replica's own process.
 
-use crate::client::batches::{JOINING_BYTES_MAX, SharedBatches};
-use crate::client::commands::{Commands, LENGTH_BYTES_MAX, item_bytes};
+use crate::client::batches::JOINING_BYTES_MAX;
+use crate::client::commands::{Commands, item_bytes};
 use crate::client::consistency::Consistency;
 use crate::client::operations::Operation;
 use crate::client::outcome::{Committed, Failure, Reason};
 use crate::client::pending::{Pending, PendingReplies, ReplySender};
-use crate::client::request::{BatchKey, Body, Queries, Request, Terms};
+use crate::client::request::{BatchKey, Body, Queries, ReadKey, Request, Terms};
 use crate::client::shared::Shared;
 use crate::client::subscription::Subscription;
 use crate::client::view::{Reader, View};
 use crate::clock;
+use crate::events::feed::Feed;
+use crate::events::position::Position;
+use crate::events::store::LocalSource;
 use crate::options::nanos;
 use crate::status::{Availability, CheckpointTaken};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quorate_consensus::{Ballot, Change, NodeId, Slot, batch};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -116,7 +119,7 @@ impl Handle {
     pub(super) fn propose_under(&self, fence: Option<Ballot>, command: &[u8]) -> Pending {
         let key = self.batch_key(fence);
         let length = item_bytes(command.len());
-        Pending::batched(self.shared.propose(length, |batches| batches.append(key, command)))
+        Pending::batched(self.shared.join(length, |to| to.batches.append(key, command)))
     }
 
     /// Proposes one command. Resolves to its reply once a majority has persisted the command and
@@ -160,8 +163,8 @@ impl Handle {
             command.fill(0);
             write(command);
         };
-        let add = |batches: &SharedBatches<_>| batches.append_with(key, length, write);
-        Pending::batched(self.shared.propose(item_bytes(length), add)).single()
+        let add = |to: &Shared| to.batches.append_with(key, length, write);
+        Pending::batched(self.shared.join(item_bytes(length), add)).single()
     }
 
     /// Proposes several commands as one request, which costs the caller less than one request per
@@ -203,23 +206,28 @@ impl Handle {
         }
         let key = self.batch_key(None);
         let length = commands.len();
-        Pending::batched(self.shared.propose(length, |batches| batches.push(key, count, commands)))
+        Pending::batched(self.shared.join(length, |to| to.batches.push(key, count, commands)))
     }
 
-    /// Runs one read-only query with the given consistency, and resolves to its reply.
+    /// Runs one read-only query with the given consistency, and resolves to its reply. Like
+    /// commands, queries that arrive at about the same time share most of their cost.
     #[must_use]
     pub fn query(&self, query: &[u8], consistency: Consistency) -> Pending {
-        self.query_items(1, item(query), consistency).single()
+        let key = ReadKey { terms: self.terms, consistency, are_separate: true };
+        let length = item_bytes(query.len());
+        Pending::batched(self.shared.join(length, |to| to.reads.append(key, query))).single()
     }
 
     /// Runs `count` queries, each a length-prefixed item, against the same state. If the replies
     /// exceed 2 MiB, the remaining queries get no reply, and you need to send them again.
     #[must_use]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
-        self.submit(|reply| Body::Read {
-            queries: Queries { count, items: queries, reply: Reader::Replies(reply) },
-            consistency,
-        })
+        self.read(count, queries, ReadKey { terms: self.terms, consistency, are_separate: false })
+    }
+
+    pub(super) fn read(&self, count: u32, queries: Bytes, key: ReadKey) -> Pending {
+        let length = queries.len();
+        Pending::batched(self.shared.join(length, |to| to.reads.push(key, count, queries.into())))
     }
 
     /// A read barrier. Resolves to an empty reply once this replica has applied every write that
@@ -366,13 +374,6 @@ impl Handle {
     }
 }
 
-/// `bytes` as a length-prefixed item.
-fn item(bytes: &[u8]) -> Bytes {
-    let mut item = BytesMut::with_capacity(bytes.len() + LENGTH_BYTES_MAX);
-    batch::put_item(&mut item, bytes);
-    item.freeze()
-}
-
 /// Concurrent reads and watches.
 impl Handle {
     /// Takes a read-only snapshot of the state, which you can read on any thread for as long as you
@@ -386,10 +387,20 @@ impl Handle {
     /// on disk.
     #[must_use]
     pub fn view<V: Send + 'static>(&self, consistency: Consistency) -> Pending<View<V>> {
-        self.submit(|reply| {
-            let reply = Reader::View(Box::new(reply));
-            Body::Read { queries: Queries { count: 0, items: Bytes::new(), reply }, consistency }
+        self.submit(|reply| Body::Read {
+            queries: Queries::none(Reader::View(Box::new(reply))),
+            consistency,
         })
+    }
+
+    /// Subscribes to the [events](crate::Context::emit) of `topic` that follow the position `after`.
+    ///
+    /// Pass [`Position::START`] for all events, or a position that you have stored. For the events
+    /// from now on, wait for a [barrier](Handle::barrier), and pass [`Position::after`] with the
+    /// [applied slot](Handle::applied_slot).
+    #[must_use]
+    pub fn subscribe_to(&self, topic: &str, after: Position) -> Feed {
+        Feed::new(LocalSource::new(Arc::clone(&self.shared.events), topic, after), after)
     }
 
     /// Waits until this replica has applied a slot after `slot`, and returns its applied slot. To

@@ -1,7 +1,9 @@
 //! The results and errors of client requests.
 
+use crate::events::position::Position;
 use crate::state::version::UnsupportedVersion;
 use bytes::Bytes;
+use quorate_consensus::session::Ended;
 use quorate_consensus::{NodeId, ReconfigurationError, Slot, Versions};
 
 /// Why a request got no reply, and whether it may still have taken effect.
@@ -215,6 +217,42 @@ pub enum Reason {
          safe to execute twice"
     )]
     SessionClosed,
+    /// The named session has ended, or could not be opened.
+    #[error("the session has ended, because {0}; open a new one")]
+    SessionEnded(Ended),
+    /// The name or the time to live of a session is out of range.
+    #[error("cannot open the session: {0}")]
+    InvalidSession(String),
+    /// The subscriber has fallen so far behind that it has missed events.
+    #[error(
+        "events up to {resume} are no longer retained. Read the current state, or subscribe after \
+         that position to go on without them; to keep more, raise `event_bytes_max`"
+    )]
+    EventsTrimmed {
+        /// The position of the topic's last event that is gone.
+        resume: Position,
+    },
+    /// The subscriber has received events that a restore or a recovery has undone.
+    #[error(
+        "the cluster was restored or recovered, and has lost the events after {resume} that this \
+         subscriber has received. Undo their effects, and subscribe after that position"
+    )]
+    EventsUndone {
+        /// The last position that both histories share.
+        resume: Position,
+    },
+    /// The subscriber's position is not from this cluster or one that it has descended from.
+    #[error(
+        "the position is from another cluster's events; check the addresses, or delete the stored \
+         position if the cluster was created anew"
+    )]
+    ForeignPosition,
+    /// The cluster's protocol version has no named sessions and no events.
+    #[error(
+        "named sessions and events need protocol version 4; upgrade every replica, activate the \
+         newest application version, and remove any `protocol_max`"
+    )]
+    ProtocolTooOld,
     /// The request was executed, but its reply is not available. Either the reply is too large for
     /// a remote client, or the session table had no space to keep it for a retry.
     #[error(
@@ -348,6 +386,9 @@ pub enum GroupOutcome {
     /// The group was applied, now or by an earlier attempt. Contains each command's original reply
     /// as a length-prefixed item. If there are fewer replies than commands, the remaining commands
     /// were deferred (rule S7): acknowledge the replies you got, and resend the rest.
+    ///
+    /// For a command about a session, this means that the session is open. It then contains the
+    /// visible ID of a named session (u64), and otherwise nothing.
     Applied(Bytes),
     /// An earlier attempt was applied, but its replies have been discarded, because the client had
     /// acknowledged them or the session table was full.
@@ -364,4 +405,6 @@ pub enum GroupOutcome {
     /// This attempt was not applied, because the session is not open. An earlier attempt may have
     /// been applied.
     NoSession,
+    /// Like `NoSession`, for a named session of which the table knows why it has ended.
+    Ended(Ended),
 }

@@ -1,14 +1,14 @@
 //! Replies that clients wait for.
 
-use crate::client::completion::{Framing, Ticket};
+use crate::client::completion::{Completer, Framing, Ticket};
 use crate::client::outcome::{Failure, Reason};
 use crate::state::guard;
 use bytes::Bytes;
-use quorate_consensus::batch;
+use quorate_consensus::{Slot, batch};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, ready};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot::{self, error::TryRecvError};
@@ -50,7 +50,7 @@ enum PendingState<T> {
 
 /// Sends the outcome of a [`Pending`]. If it is dropped without sending, the outcome is unknown.
 #[derive(Debug)]
-pub struct Responder(ReplySender);
+pub struct Responder<T = Bytes>(ReplySender<T>);
 
 impl Responder {
     /// Creates a pending reply to a single command or query, and its sender.
@@ -59,9 +59,18 @@ impl Responder {
         let (reply, receiver) = oneshot::channel();
         (Self(reply), Pending::receiving(receiver).single())
     }
+}
 
-    /// Sends the outcome: one item per command.
-    pub fn send(self, outcome: Result<Bytes, Failure>) {
+impl<T> Responder<T> {
+    /// Creates a pending value, and its sender.
+    #[must_use]
+    pub fn of_value() -> (Self, Pending<T>) {
+        let (reply, receiver) = oneshot::channel();
+        (Self(reply), Pending::receiving(receiver))
+    }
+
+    /// Sends the outcome. For [`Responder::channel`], that is one item.
+    pub fn send(self, outcome: Result<T, Failure>) {
         let _ = self.0.send(outcome);
     }
 
@@ -78,6 +87,24 @@ impl Pending {
     #[doc(hidden)]
     pub fn with_work(self, work: Option<Arc<dyn WaitingWork>>) -> Self {
         Self { work, ..self }
+    }
+
+    /// Adds a caller with one command or query to `completer`.
+    #[inline]
+    #[must_use]
+    #[doc(hidden)]
+    pub fn join(completer: &mut Completer) -> Self {
+        Self::batched(Ok(completer.add_caller())).single()
+    }
+
+    /// Also returns the slot of the outcome: the one that has applied the command, or the newest one
+    /// that the query has seen. After a retry, a command's slot may be a later one.
+    ///
+    /// A read with [`Consistency::AtLeast`](crate::Consistency::AtLeast) and this slot sees no older
+    /// state, on whichever replica it runs.
+    #[must_use]
+    pub fn with_slot(self) -> PendingWithSlot {
+        PendingWithSlot(self)
     }
 
     /// The replies to a request that has joined a batch, unless it was rejected.
@@ -110,19 +137,78 @@ impl<T> Pending<T> {
         Self { outcome: PendingState::Receiving(receiver), finish: Ok, work: None }
     }
 
-    pub(crate) fn known(outcome: Result<T, Failure>) -> Self {
+    #[must_use]
+    #[doc(hidden)]
+    pub fn known(outcome: Result<T, Failure>) -> Self {
         Self { outcome: PendingState::Known(outcome), finish: Ok, work: None }
     }
 
-    /// Works on the outcome for as long as possible, and calls `pause` between attempts.
-    fn work_while_waiting(&self, pause: fn()) {
-        let Some(work) = &self.work else { return };
-        let PendingState::Receiving(receiver) = &self.outcome else { return };
-        while receiver.is_empty() && guard::may_block() && work.advance() {
-            if receiver.is_empty() {
-                pause();
+    /// Polls for the outcome, whichever thread this is.
+    #[inline]
+    fn poll_outcome(&mut self, context: &mut Context<'_>) -> Poll<Result<T, Failure>> {
+        let outcome = match &mut self.outcome {
+            PendingState::Known(outcome) => std::mem::replace(outcome, Err(LOST)),
+            PendingState::Batched(ticket, convert) => return ticket.poll(context).map_ok(*convert),
+            PendingState::Receiving(receiver) => {
+                ready!(Pin::new(receiver).poll(context)).unwrap_or(Err(LOST))
             }
+        };
+        Poll::Ready(outcome.and_then(self.finish))
+    }
+
+    /// The outcome, if finding it takes no lock.
+    #[inline]
+    fn try_outcome(&mut self) -> Option<Result<T, Failure>> {
+        let outcome = match &mut self.outcome {
+            PendingState::Known(outcome) => std::mem::replace(outcome, Err(LOST)),
+            PendingState::Batched(ticket, convert) => {
+                return Some(ticket.try_redeem()?.map(*convert));
+            }
+            PendingState::Receiving(receiver) => match receiver.try_recv() {
+                Err(TryRecvError::Empty) => return None,
+                received => received.unwrap_or(Err(LOST)),
+            },
+        };
+        Some(outcome.and_then(self.finish))
+    }
+
+    /// Works on the outcome for as long as possible, and calls `pause` between attempts.
+    fn work_while_waiting(&mut self, pause: fn()) -> Option<Result<T, Failure>> {
+        let work = self.work.take()?;
+        let mut context = Context::from_waker(Waker::noop());
+        while work.advance() {
+            if let Poll::Ready(outcome) = self.poll_outcome(&mut context) {
+                return Some(outcome);
+            }
+            pause();
         }
+        None
+    }
+
+    /// Busy-polls for up to `spin`, and then blocks.
+    fn block(&mut self, spin: Duration) -> Result<T, Failure> {
+        if !guard::may_block() {
+            let is_known = matches!(self.outcome, PendingState::Known(_));
+            return is_known.then(|| self.try_outcome()).flatten().unwrap_or(Err(WOULD_DEADLOCK));
+        }
+        let start = (!spin.is_zero()).then(Instant::now);
+        // Unless the caller has a core of its own, the replica may need this one.
+        let pause = if spin.is_zero() { std::thread::yield_now } else { std::hint::spin_loop };
+        if let Some(outcome) = self.work_while_waiting(pause) {
+            return outcome;
+        }
+        while start.is_some_and(|start| start.elapsed() < spin) {
+            if let Some(outcome) = self.try_outcome() {
+                return outcome;
+            }
+            std::hint::spin_loop();
+        }
+        if !matches!(self.outcome, PendingState::Known(_)) {
+            refuse_runtime();
+        }
+        self.try_outcome()
+            .or_else(|| block_on(None, |context| self.poll_outcome(context)))
+            .unwrap_or(Err(LOST))
     }
 
     /// Blocks the current thread until the outcome is known.
@@ -132,16 +218,8 @@ impl<T> Pending<T> {
     ///
     /// # Panics
     /// Panics inside an async runtime, like all blocking calls. Await the future there instead.
-    pub fn wait(self) -> Result<T, Failure> {
-        // The replica may need this core.
-        self.work_while_waiting(std::thread::yield_now);
-        let outcome = match self.outcome {
-            PendingState::Known(outcome) => outcome,
-            _ if !guard::may_block() => Err(WOULD_DEADLOCK),
-            PendingState::Batched(ticket, convert) => block_on(ticket).map(convert),
-            PendingState::Receiving(receiver) => receiver.blocking_recv().unwrap_or(Err(LOST)),
-        };
-        outcome.and_then(self.finish)
+    pub fn wait(mut self) -> Result<T, Failure> {
+        self.block(Duration::ZERO)
     }
 
     /// Like [`Pending::wait`], but busy-polls for up to `limit` before it blocks. This avoids the
@@ -154,30 +232,7 @@ impl<T> Pending<T> {
     /// # Panics
     /// Same as [`Pending::wait`], once it blocks.
     pub fn spin_wait(mut self, limit: Duration) -> Result<T, Failure> {
-        let start = Instant::now();
-        self.work_while_waiting(std::hint::spin_loop);
-        while let PendingState::Batched(ticket, convert) = &mut self.outcome
-            && guard::may_block()
-        {
-            if let Some(outcome) = ticket.try_redeem() {
-                self.outcome = PendingState::Known(outcome.map(*convert));
-            } else if start.elapsed() >= limit {
-                break;
-            } else {
-                std::hint::spin_loop();
-            }
-        }
-        while let PendingState::Receiving(receiver) = &mut self.outcome
-            && guard::may_block()
-        {
-            match receiver.try_recv() {
-                Ok(outcome) => self.outcome = PendingState::Known(outcome),
-                Err(TryRecvError::Closed) => self.outcome = PendingState::Known(Err(LOST)),
-                Err(TryRecvError::Empty) if start.elapsed() >= limit => break,
-                Err(TryRecvError::Empty) => std::hint::spin_loop(),
-            }
-        }
-        self.wait()
+        self.block(limit)
     }
 }
 
@@ -189,19 +244,25 @@ impl Wake for Unparker {
     }
 }
 
-fn block_on(mut ticket: Ticket) -> Result<Bytes, Failure> {
-    // Like all of tokio's blocking calls, this panics inside a runtime. Blocking there would stall
-    // other tasks.
+/// Like all of tokio's blocking calls, this panics inside a runtime. Blocking there would stall
+/// other tasks.
+pub(crate) fn refuse_runtime() {
     drop(tokio::sync::Mutex::new(()).blocking_lock());
+}
 
-    if let Some(outcome) = ticket.try_redeem() {
-        return outcome;
-    }
+/// Blocks until `poll` is ready. Returns `None` at the `deadline`.
+pub(crate) fn block_on<T>(
+    deadline: Option<Instant>,
+    mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
+) -> Option<T> {
     let waker = Arc::new(Unparker(std::thread::current())).into();
     loop {
-        match ticket.poll(&Context::from_waker(&waker)) {
-            Poll::Ready(outcome) => return outcome,
-            Poll::Pending => std::thread::park(),
+        if let Poll::Ready(outcome) = poll(&mut Context::from_waker(&waker)) {
+            return Some(outcome);
+        }
+        match deadline {
+            None => std::thread::park(),
+            Some(at) => std::thread::park_timeout(at.checked_duration_since(Instant::now())?),
         }
     }
 }
@@ -209,19 +270,42 @@ fn block_on(mut ticket: Ticket) -> Result<Bytes, Failure> {
 impl<T: Unpin> Future for Pending<T> {
     type Output = Result<T, Failure>;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some(work) = self.work.take() {
             work.release();
         }
-        let outcome = match &mut self.outcome {
-            PendingState::Known(outcome) => std::mem::replace(outcome, Err(LOST)),
-            _ if guard::is_executing() => Err(WOULD_DEADLOCK),
-            PendingState::Batched(ticket, convert) => return ticket.poll(context).map_ok(*convert),
-            PendingState::Receiving(receiver) => {
-                ready!(Pin::new(receiver).poll(context)).unwrap_or(Err(LOST))
-            }
-        };
-        Poll::Ready(outcome.and_then(self.finish))
+        if guard::is_executing() && !matches!(self.outcome, PendingState::Known(_)) {
+            return Poll::Ready(Err(WOULD_DEADLOCK));
+        }
+        self.poll_outcome(context)
+    }
+}
+
+/// A future reply and its slot. See [`Pending::with_slot`].
+#[derive(Debug)]
+pub struct PendingWithSlot(Pending);
+
+impl PendingWithSlot {
+    /// Like [`Pending::wait`], with the same errors and panics.
+    pub fn wait(mut self) -> Result<(Bytes, Slot), Failure> {
+        self.0.block(Duration::ZERO).map(|reply| (reply, self.slot()))
+    }
+
+    fn slot(&self) -> Slot {
+        if let PendingState::Batched(ticket, _) = &self.0.outcome {
+            ticket.slot
+        } else {
+            Slot::ZERO
+        }
+    }
+}
+
+impl Future for PendingWithSlot {
+    type Output = Result<(Bytes, Slot), Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(context).map_ok(|reply| (reply, self.slot()))
     }
 }
 

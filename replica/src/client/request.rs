@@ -11,7 +11,7 @@ use crate::client::view::Reader;
 use crate::options::nanos;
 use bytes::Bytes;
 use quorate_consensus::batch::{GROUP_HEADER_BYTES, take_item};
-use quorate_consensus::{Ballot, Nanos};
+use quorate_consensus::{Ballot, Nanos, Slot};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub(crate) enum Body {
     /// One group, with its header, whose sequence numbers a remote client has assigned.
     Group {
         bytes: Bytes,
-        reply: ReplySender<GroupOutcome>,
+        reply: ReplySender<(Slot, GroupOutcome)>,
     },
     Read {
         queries: Queries,
@@ -83,6 +83,24 @@ impl From<CallerBatch<BatchKey, Completer>> for Request {
         let caller = Caller::Handle(callers);
         let proposal = Proposal { count, commands, fence: key.fence, caller };
         Self { terms: key.terms, body: Body::Proposal(proposal) }
+    }
+}
+
+/// What the queries of a batch have in common.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ReadKey {
+    pub(crate) terms: Terms,
+    pub(crate) consistency: Consistency,
+    /// See [`Queries::are_separate`].
+    pub(crate) are_separate: bool,
+}
+
+impl From<CallerBatch<ReadKey, Completer>> for Request {
+    fn from(batch: CallerBatch<ReadKey, Completer>) -> Self {
+        let ReadKey { terms, consistency, are_separate } = batch.key;
+        let (items, reply) = (batch.commands.into_bytes(), Reader::Replies(batch.callers));
+        let queries = Queries { count: batch.count, items, are_separate, reply };
+        Self { terms, body: Body::Read { queries, consistency } }
     }
 }
 
@@ -136,15 +154,40 @@ impl Proposal {
     }
 }
 
-/// Queries that run against the same state. A read barrier or a view has no queries.
+/// Either one query from each of several callers, or any number from one. A read barrier or a view
+/// has no queries.
 #[derive(Debug)]
 pub(crate) struct Queries {
     pub(crate) count: u32,
     pub(crate) items: Bytes,
+    /// Whether the queries need not see the same state, and one may fail without the others.
+    pub(crate) are_separate: bool,
     pub(crate) reply: Reader,
 }
 
 impl Queries {
+    /// A read barrier or a view.
+    pub(crate) fn none(reply: Reader) -> Self {
+        Self { count: 0, items: Bytes::new(), are_separate: false, reply }
+    }
+
+    /// Removes the first `count` queries, and returns them with their callers. Returns `None` unless
+    /// other callers remain.
+    pub(crate) fn split_to(&mut self, count: u32) -> Option<Self> {
+        let Reader::Replies(callers) = &mut self.reply else { return None };
+        if count >= callers.callers() {
+            return None;
+        }
+        let mut rest = &self.items[..];
+        for _ in 0..count {
+            take_item(&mut rest);
+        }
+        let items = self.items.split_to(self.items.len() - rest.len());
+        self.count -= count;
+        let reply = Reader::Replies(callers.split_to(count));
+        Some(Self { count, items, are_separate: true, reply })
+    }
+
     /// The number of reads to count. A view counts as 1, and a read barrier as 0.
     pub(crate) fn reads(&self) -> u64 {
         u64::from(self.count) + u64::from(self.reply.is_view())
@@ -260,7 +303,11 @@ impl Body {
     /// The number of requests that it stands for.
     #[inline]
     pub(crate) fn requests(&self) -> u32 {
-        if let Self::Proposal(proposal) = self { proposal.caller.count() } else { 1 }
+        match self {
+            Self::Proposal(proposal) => proposal.caller.count(),
+            Self::Read { queries, .. } => queries.reply.count(),
+            Self::Group { .. } | Self::Operation(_) => 1,
+        }
     }
 
     /// Whether the caller has dropped its [`crate::Pending`].

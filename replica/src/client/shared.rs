@@ -1,13 +1,14 @@
 //! [`Shared`] holds the queue to the replica's thread, and what that thread publishes in return.
 
 use crate::client::absences::SharedAbsences;
-use crate::client::batches::SharedBatches;
+use crate::client::batches::{JOINING_BYTES_MAX, SharedBatches};
 use crate::client::completion::Ticket;
 use crate::client::health::SharedHealth;
 use crate::client::notification::{NOTIFICATIONS_MAX, Notification};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::quota::Quota;
-use crate::client::request::{BatchKey, Request};
+use crate::client::request::{BatchKey, ReadKey, Request};
+use crate::events::store::{Condition, EventStore};
 use crate::options::{NodeOptions, nanos};
 use crate::status::{Availability, Problem, SharedStatus, Status};
 use crate::threads::Parking;
@@ -16,7 +17,6 @@ use crossbeam_queue::SegQueue;
 use quorate_consensus::batch::CommandLimit;
 use quorate_consensus::{Ballot, Nanos, RoleName, Slot};
 use quorate_transport::{BufferPool, Wake};
-use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -35,12 +35,16 @@ pub(crate) enum EpochState {
 pub(crate) struct Shared {
     /// Commands from all threads, in order.
     pub(crate) batches: SharedBatches<BatchKey>,
+    /// Queries from all threads. They have their own batches, so that neither closes the other's.
+    pub(crate) reads: SharedBatches<ReadKey>,
     /// All other requests, in order. A fixed array for the default limit would use 10 MiB per
     /// shard, whereas this queue allocates one block per 31 requests.
     pub(crate) requests: SegQueue<Request>,
     pub(crate) quota: Quota,
     /// [`NodeOptions::request_timeout`].
     pub(crate) request_timeout: Nanos,
+    /// [`NodeOptions::election_timeout_min`].
+    pub(crate) election_timeout: Nanos,
     pub(crate) parking: Parking,
     pub(crate) stopping: AtomicBool,
     pub(crate) stopped: AtomicBool,
@@ -80,6 +84,7 @@ pub(crate) struct Shared {
     pub(crate) buffer_pool: Option<Arc<BufferPool>>,
     /// See [`crate::Handle::application`].
     pub(crate) application: Bytes,
+    pub(crate) events: Arc<EventStore>,
 }
 
 impl std::fmt::Debug for Shared {
@@ -101,14 +106,18 @@ impl Shared {
         status: Status,
         application: Bytes,
         directory: Option<PathBuf>,
+        events: Arc<EventStore>,
         options: &NodeOptions,
     ) -> Arc<Self> {
         Arc::new(Self {
             application,
+            events,
+            reads: SharedBatches::new(None, JOINING_BYTES_MAX),
             batches: SharedBatches::new(buffer_pool.clone(), options.unstable.batch_bytes_max),
             requests: SegQueue::new(),
             quota: Quota::new(options.unstable.requests_max, options.command_bytes_max),
             request_timeout: nanos(options.request_timeout),
+            election_timeout: nanos(options.election_timeout_min),
             parking: Parking::default(),
             stopping: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
@@ -176,19 +185,19 @@ impl Shared {
         self.on_queued();
     }
 
-    /// Calls `add` to queue one request with `length` bytes of commands, and wakes the replica's
+    /// Calls `add` to queue one request with `length` bytes in a batch, and wakes the replica's
     /// thread. If the request is rejected, `add` is not called.
     #[inline]
-    pub(crate) fn propose(
+    pub(crate) fn join(
         &self,
         length: usize,
-        add: impl FnOnce(&SharedBatches<BatchKey>) -> Ticket,
+        add: impl FnOnce(&Self) -> Ticket,
     ) -> Result<Ticket, Reason> {
         if self.stopping.load(Ordering::Acquire) {
             return Err(Reason::Stopped);
         }
         let reservation = self.quota.try_reserve(1, length)?;
-        let ticket = add(&self.batches);
+        let ticket = add(self);
         std::mem::forget(reservation);
         self.on_queued();
         Ok(ticket)
@@ -206,7 +215,7 @@ impl Shared {
     /// Whether there are requests that the replica's thread has not taken yet.
     #[inline]
     pub(crate) fn has_requests(&self) -> bool {
-        !self.batches.is_empty() || !self.requests.is_empty()
+        !self.batches.is_empty() || !self.reads.is_empty() || !self.requests.is_empty()
     }
 
     /// Asks the replica to stop.
@@ -232,6 +241,7 @@ impl Shared {
         self.publish_availability(Availability::Unavailable);
         self.stopped.store(true, Ordering::Release);
         self.epoch.send_replace(EpochState::Stopped);
+        self.events.set_condition(Condition::Failed(Reason::Stopped));
         self.on_stop.notify_waiters();
         self.on_applied.notify_waiters();
         self.reject_queued();
@@ -240,10 +250,12 @@ impl Shared {
 
     /// Fails all queued requests after the replica's thread has exited.
     pub(crate) fn reject_queued(&self) {
-        let mut batches = VecDeque::new();
+        let (mut batches, mut reads) = Default::default();
         self.batches.take(&mut batches);
+        self.reads.take(&mut reads);
+        let reads = reads.into_iter().map(Request::from);
         let others = std::iter::from_fn(|| self.requests.pop());
-        for request in batches.into_iter().map(Request::from).chain(others) {
+        for request in batches.into_iter().map(Request::from).chain(reads).chain(others) {
             request.body.fail(Failure::Rejected(Reason::Stopped));
         }
     }

@@ -1,5 +1,6 @@
 //! [`View`], a snapshot of the state that the caller reads on its own thread.
 
+use crate::client::completion::Completer;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::state::guard::discard;
@@ -23,8 +24,10 @@ pub struct View<V> {
 
 /// The caller of a read.
 pub(crate) enum Reader {
-    /// A caller that expects replies to its queries.
-    Replies(ReplySender),
+    /// Callers that expect replies to their queries.
+    Replies(Completer),
+    /// The replica's own read barrier.
+    Barrier(ReplySender),
     View(Box<dyn ViewSender>),
 }
 
@@ -61,17 +64,29 @@ impl Reader {
         matches!(self, Self::View(_))
     }
 
-    /// Whether the caller has dropped its [`crate::Pending`].
+    /// The number of callers.
+    pub(crate) fn count(&self) -> u32 {
+        if let Self::Replies(callers) = self { callers.callers() } else { 1 }
+    }
+
+    /// Whether any caller has dropped its [`crate::Pending`].
+    pub(crate) fn has_gone(&self) -> bool {
+        matches!(self, Self::Replies(callers) if callers.gone() > 0) || self.is_closed()
+    }
+
+    /// Whether all callers have.
     pub(crate) fn is_closed(&self) -> bool {
         match self {
-            Self::Replies(sender) => sender.is_closed(),
+            Self::Replies(callers) => callers.gone() == callers.callers(),
+            Self::Barrier(sender) => sender.is_closed(),
             Self::View(sender) => sender.is_gone(),
         }
     }
 
     pub(crate) fn fail(self, failure: Failure) {
         match self {
-            Self::Replies(sender) => drop(sender.send(Err(failure))),
+            Self::Replies(callers) => callers.fail(failure),
+            Self::Barrier(sender) => drop(sender.send(Err(failure))),
             Self::View(sender) => sender.deliver(Err(failure)),
         }
     }

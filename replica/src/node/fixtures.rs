@@ -75,7 +75,9 @@ impl Leader {
         core.on_time(core.poll_timeout().max(seconds(1)));
 
         let status = initial_status(&options, Default::default(), &log, &Metrics::new());
-        let shared = Shared::new(Arc::new(NoWake), None, status, Bytes::new(), None, &options);
+        let events = crate::events::store::EventStore::new(0);
+        let shared =
+            Shared::new(Arc::new(NoWake), None, status, Bytes::new(), None, events, &options);
         let log = ReplicaLog::new(log, recovered, &options);
         let env = Environment::new(options, shared);
         let mut leader = Self { env, core, log, disk };

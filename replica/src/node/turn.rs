@@ -9,6 +9,7 @@
 //! matters for latency, because most iterations need only a few of the steps.
 
 use crate::client::outcome::Reason;
+use crate::events::store::Condition;
 use crate::links::Scope;
 use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::{Parts, Running};
@@ -439,6 +440,7 @@ impl Parts {
         }
 
         let failure = self.failure();
+        self.inform_subscribers(failure.as_ref(), core);
         let Self { clients, inbox, env, .. } = self;
         if !seen.has_cluster && failure.is_some() {
             // This replica will never join a cluster, and nothing else would end a `ready` without
@@ -462,6 +464,25 @@ impl Parts {
         let expired_reads = clients.reads.expire(&expiry);
         self.metrics.counters.requests_failed += expired_reads;
         self.log_failed_requests(expired_reads);
+    }
+
+    /// Decides whether subscribers may read this replica's events (rule E4).
+    fn inform_subscribers(&mut self, failure: Option<&Reason>, core: Option<&Paxos>) {
+        let condition = match (failure, core) {
+            (Some(reason), _) => Condition::Failed(reason.clone()),
+            (None, Some(core)) if self.is_removed(core) => {
+                Condition::Failed(Reason::NotMember(core.node()))
+            }
+            (None, Some(_)) if self.replay_check.is_done() => {
+                let has_committed = self.clients.sessions.local.answered_at().is_some();
+                if has_committed { Condition::CaughtUp } else { Condition::Verified }
+            }
+            (None, _) => Condition::Unverified,
+        };
+        if condition != self.clients.condition {
+            self.env.shared.events.set_condition(condition.clone());
+            self.clients.condition = condition;
+        }
     }
 
     /// Notices a pause from the `gap` since the last check, and publishes the absences (rule S18).

@@ -373,6 +373,7 @@ impl<M: AnyStateMachine> Replay<M> {
         let preamble = restore().map_err(|source| ReplayError::Restore { slot, source })?;
 
         self.state.resume(preamble);
+        self.state.events.keep_as_many();
         Ok(())
     }
 

@@ -24,6 +24,7 @@ use crate::state::files::{ReceivedFiles, SnapshotFile, unpack_files};
 use crate::state::guard::guard_io;
 use crate::state::state_machine::{AnyStateMachine, AnyView, Context, StateMachine, no_view};
 use bytes::BytesMut;
+use quorate_consensus::session::{Ended, SessionInfo};
 use std::cell::OnceCell;
 use std::io::{self, Read};
 use std::ops::RangeInclusive;
@@ -78,9 +79,9 @@ pub trait DurableStateMachine: Send + 'static {
     /// survive a crash before this call. If you return a [`syncer`](Self::syncer), the commit does
     /// not have to be durable yet.
     ///
-    /// Treat the position as opaque bytes. It contains the applied slot, the sessions, and the
-    /// replies that clients have not acknowledged yet. It is usually a few hundred bytes, and at
-    /// most 128 MiB.
+    /// Treat the position as opaque bytes. It contains the applied slot, the sessions, the
+    /// replies that clients have not acknowledged yet, and the retained events. Without events it is
+    /// usually a few hundred bytes. Large replies can make it up to 400 MiB.
     ///
     /// # Errors
     /// Return an error if the storage fails.
@@ -159,6 +160,21 @@ pub trait DurableStateMachine: Send + 'static {
 
     /// See [`StateMachine::enter_new_cluster`].
     fn enter_new_cluster(&mut self, _context: &Context) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::session_opened`].
+    fn session_opened(&mut self, _context: &Context, _session: &SessionInfo) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::session_ended`].
+    fn session_ended(
+        &mut self,
+        _context: &Context,
+        _session: &SessionInfo,
+        _why: Ended,
+    ) -> io::Result<()> {
         Ok(())
     }
 
@@ -347,6 +363,19 @@ impl StateMachine for Adapter {
 
     fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
         self.intact()?.enter_new_cluster(context)
+    }
+
+    fn session_opened(&mut self, context: &Context, session: &SessionInfo) -> io::Result<()> {
+        self.intact()?.session_opened(context, session)
+    }
+
+    fn session_ended(
+        &mut self,
+        context: &Context,
+        session: &SessionInfo,
+        why: Ended,
+    ) -> io::Result<()> {
+        self.intact()?.session_ended(context, session, why)
     }
 
     fn versions(&self) -> RangeInclusive<u32> {

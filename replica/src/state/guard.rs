@@ -92,6 +92,7 @@ pub(crate) fn mark_replica_thread() {
 }
 
 /// Whether this thread may block until a replica replies.
-pub(crate) fn may_block() -> bool {
+#[must_use]
+pub fn may_block() -> bool {
     !is_executing() && !RUNS_REPLICAS.get()
 }

@@ -7,6 +7,7 @@ use crate::state::durable::{DurableStateMachine, Snapshot, Syncer};
 use crate::state::files::ReceivedFiles;
 use crate::state::state_machine::{AnyView, Context, StateMachine};
 use bytes::BytesMut;
+use quorate_consensus::session::{Ended, SessionInfo};
 use std::io::{self, Read};
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -65,6 +66,10 @@ macro_rules! implement {
                 fn set_time_back(&mut self, by_ms: u64) -> io::Result<()>;
                 fn end_batch(&mut self, context: &Context) -> io::Result<()>;
                 fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()>;
+                fn session_opened(&mut self, context: &Context, session: &SessionInfo)
+                    -> io::Result<()>;
+                fn session_ended(&mut self, context: &Context, session: &SessionInfo, why: Ended)
+                    -> io::Result<()>;
             }
         }
 
@@ -101,6 +106,10 @@ macro_rules! implement {
                 fn set_time_back(&mut self, by_ms: u64) -> io::Result<()>;
                 fn end_batch(&mut self, context: &Context) -> io::Result<()>;
                 fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()>;
+                fn session_opened(&mut self, context: &Context, session: &SessionInfo)
+                    -> io::Result<()>;
+                fn session_ended(&mut self, context: &Context, session: &SessionInfo, why: Ended)
+                    -> io::Result<()>;
             }
         }
     };

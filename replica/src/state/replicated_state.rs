@@ -6,6 +6,8 @@ use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Contents, Head, Preamble};
 use crate::client::outcome::Reason;
 use crate::client::view::View;
+use crate::events::retained::EVENT_BYTES;
+use crate::events::store::{EventStore, Woken};
 use crate::offline::restore::NO_CLUSTER;
 use crate::state::durable::Durable;
 use crate::state::guard::{guard, guard_io};
@@ -14,18 +16,19 @@ use crate::state::parts::SplitBatch;
 use crate::state::replies::{
     Applied, DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, WORK_BUDGET, next_items,
 };
+use crate::state::scope::{Mode, Scope};
 use crate::state::state_machine::{AnyStateMachine, AnyView, Context, REPLY_BYTES_MAX};
 use crate::state::version::UnsupportedVersion;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{
-    CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, ResetTime,
-    SessionCommand, take_group, take_item,
+    CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, OpenNamed,
+    ResetTime, SessionCommand, take_group, take_item,
 };
 use quorate_consensus::checksum;
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, PROTOCOL_NAMED_DATA, Payload, ReplyPayload,
-    Slot, Value, ValueKind, Versions, prng,
+    BootstrapRecord, Configuration, Configurations, PROTOCOL_NAMED_DATA, PROTOCOL_SESSIONS,
+    Payload, ReplyPayload, Slot, Stamp, Value, ValueKind, Versions, prng,
 };
 use quorate_pmem_log::CheckpointId;
 use std::io;
@@ -41,6 +44,12 @@ pub(crate) struct ReplicatedState<M: AnyStateMachine + ?Sized> {
     pub(crate) parts: SplitBatch,
     /// The newest timestamp of an applied batch, in milliseconds since 1970.
     pub(crate) time_ms: u64,
+    /// The nanoseconds of that timestamp within its millisecond.
+    pub(crate) fraction_ns: u32,
+    pub(crate) events: Arc<EventStore>,
+    pub(super) event_arena: BytesMut,
+    /// The subscribers that the last slot has events for. Clear this to wake them.
+    pub(crate) woken: Woken,
     /// How far the state machine's time is behind the timestamps (rule T6).
     pub(crate) set_back_ms: u64,
     /// See [`crate::Status::digest`].
@@ -128,11 +137,23 @@ pub(crate) trait Outcomes {
     /// Sessions are about to be opened or closed. Closing a session discards its replies.
     fn before_session_commands(&mut self, _sessions: &SessionTable) {}
 
-    /// A session was opened or closed.
-    fn on_session_command(&mut self, _command: SessionCommand) {}
+    /// A command that opens a session without a name was applied.
+    fn on_opened(&mut self, _session: u64) {}
+
+    /// A command that opens, renews or closes a session was applied.
+    fn on_session_command(&mut self, _session: u64) {}
 }
 
 impl Outcomes for () {}
+
+/// What the first queries of a read have returned.
+pub(crate) struct Answers {
+    /// One item for each of `count` queries.
+    pub(crate) replies: Bytes,
+    pub(crate) count: u32,
+    /// Why the next query has failed, if it was run.
+    pub(crate) error: Option<Reason>,
+}
 
 /// Commands of one group that were applied for the first time.
 pub(crate) struct AppliedCommands<'a> {
@@ -155,6 +176,10 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             omissions: Omissions::default(),
             parts: SplitBatch::default(),
             time_ms: 0,
+            fraction_ns: 0,
+            events: EventStore::new(EVENT_BYTES),
+            event_arena: BytesMut::new(),
+            woken: Woken::new(),
             set_back_ms: 0,
             digest: 0,
             entered: 0,
@@ -182,8 +207,11 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     }
 
     /// Restores everything except the state machine from a checkpoint.
-    pub(crate) fn resume(&mut self, Preamble { head, sessions, omissions, parts, .. }: Preamble) {
+    pub(crate) fn resume(&mut self, preamble: Preamble) {
+        let Preamble { head, sessions, omissions, parts, fraction_ns, events, .. } = preamble;
         self.time_ms = head.time_ms;
+        self.fraction_ns = fraction_ns;
+        self.events.restore(events);
         self.set_back_ms = head.set_back_ms;
         self.digest = head.id.digest;
         self.entered = head.entered;
@@ -243,7 +271,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             && head.configurations.latest().protocol >= PROTOCOL_NAMED_DATA;
         let application = self.application.clone().filter(|_| is_named);
         let (omissions, parts) = (self.omissions.clone(), self.parts.clone());
-        Preamble { head, sessions, omissions, parts, application }
+        let (fraction_ns, events) = (self.fraction_ns, self.events.retained());
+        Preamble { head, sessions, omissions, parts, application, fraction_ns, events }
     }
 
     /// Takes a view of the state machine, in the active version's format.
@@ -263,6 +292,9 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             && let Some(configuration) = Configuration::decode(&value.bytes)
         {
             self.activate(&configuration);
+            if configuration.protocol >= PROTOCOL_SESSIONS {
+                self.extend(slot);
+            }
             self.configuration = Some((slot, configuration));
         }
     }
@@ -292,11 +324,18 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             return Ok(UnsupportedVersion::check(self.version, self.supported)?);
         };
 
-        let stamp = u64::from_le_bytes(*stamp);
-        if stamp > self.time_ms {
-            self.time_ms = stamp;
-            self.sessions.advance(stamp);
-            let context = self.context(slot, stamp);
+        let stamp = Stamp::from_bytes(*stamp);
+        if stamp.fraction_ns.is_some() {
+            self.extend(slot);
+        }
+        let has_advanced = stamp.ms > self.time_ms;
+        (self.time_ms, self.fraction_ns) =
+            (self.time_ms, self.fraction_ns).max((stamp.ms, stamp.fraction_ns.unwrap_or(0)));
+        let mode = if self.sessions.is_extended() { Mode::Record } else { Mode::Discard };
+        let scope = Scope::enter(mode, self.fraction_ns);
+        if has_advanced {
+            self.sessions.advance(stamp.ms);
+            let context = self.context(slot, stamp.ms);
             self.machine.methods_mut().advance(&context)?;
         }
 
@@ -309,7 +348,12 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             }
             let bytes_after = bytes.len();
             let place = Place { slot, value: batch, bytes_after, commands_before };
-            self.apply_group(place, &group, outcomes);
+            match self.sessions.info(group.header.session).cloned() {
+                None => self.apply_group(place, &group, outcomes),
+                Some(info) => {
+                    scope.with_session(info, || self.apply_group(place, &group, outcomes))
+                }
+            }
             commands_before = commands_before.wrapping_add(group.header.count);
         }
 
@@ -318,8 +362,13 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             // A panic from here on must not be blamed on the last command.
             self.position.set(0);
             let context = self.context(slot, self.time_ms);
+            self.settle_sessions(&scope, &context, outcomes)?;
             self.machine.methods_mut().end_batch(&context)?;
+            if scope.has_requests() {
+                self.settle_sessions(&scope, &context, outcomes)?;
+            }
         }
+        self.publish_events(&scope, slot);
         Ok(())
     }
 
@@ -353,7 +402,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         // waiting.
         let is_late = self.time_ms > header.deadline_ms;
         let is_deferred =
-            is_late || self.room == 0 || self.sessions.backlog(session) >= self.budget;
+            is_late || self.room == 0 || self.sessions.is_deferred(session, self.budget);
         let place = |index: u32| (slot, commands_before.wrapping_add(index));
         self.omissions.note(place(duplicates), !is_deferred);
         if is_deferred {
@@ -393,13 +442,25 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         while let Some(item) = take_item(&mut commands) {
             if let Some(command) = SessionCommand::decode(item) {
                 self.sessions.control(slot, command);
-                outcomes.on_session_command(command);
+                if let SessionCommand::Open { session, .. } = command {
+                    outcomes.on_opened(session);
+                }
+                outcomes.on_session_command(command.session());
+            } else if let Some(open) = OpenNamed::decode(item) {
+                if self.sessions.is_extended() {
+                    self.sessions.open_named(slot, &open);
+                }
+                outcomes.on_session_command(open.session);
             } else if CompareStates::decode(item).is_some() {
                 self.is_compared = true;
             } else if let Some(NewCluster { cluster }) = NewCluster::decode(item)
                 && cluster != self.entered
             {
                 self.entered = cluster;
+                self.sessions.enter_new_cluster();
+                if self.sessions.is_extended() {
+                    self.events.begin_era(cluster, slot);
+                }
                 let context = self.context(slot, self.time_ms);
                 self.machine.methods_mut().enter_new_cluster(&context)?;
             } else if let Some(ResetTime { set_back_ms }) = ResetTime::decode(item)
@@ -422,30 +483,45 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         stamp_ms.max(self.time_ms).saturating_sub(self.set_back_ms)
     }
 
-    /// Runs queries, each a length-prefixed item, until their replies or their work use up a read's
-    /// budget. `applied` is the newest applied slot, and `now_ms` is the replicated time,
-    /// extrapolated from the last timestamp.
-    ///
-    /// # Errors
-    /// Fails with the message of a panic, or of a durable state machine's error. A query cannot
-    /// change the state, so the state remains usable.
+    /// Runs queries, each a length-prefixed item, until one fails, their replies or their work use
+    /// up a read's budget, or `may_continue` returns false after one. `applied` is the newest
+    /// applied slot, and `now_ms` is the replicated time, extrapolated from the last timestamp.
     pub(crate) fn query(
         &mut self,
         applied: Slot,
         now_ms: u64,
-        queries: &[u8],
-    ) -> Result<Bytes, Reason> {
+        mut queries: &[u8],
+        may_continue: &mut dyn FnMut() -> bool,
+    ) -> Answers {
         let context = self.context(applied, now_ms);
-        let ran = guard(|| self.run_queries(&context, queries));
+        let (mut count, mut length, mut work) = (0u32, 0, Duration::ZERO);
+        let mut error = None;
+        self.replies.reserve(64);
+        while self.replies.has_room_for_query() && work < WORK_BUDGET {
+            if (count as usize).is_multiple_of(PREPARED) {
+                let _ = guard(|| self.machine.prefetch(next_items(queries, &mut [&[]; PREPARED])));
+            }
+            let Some(query) = take_item(&mut queries) else { break };
+            match self.run_query(&context, query) {
+                Ok(cost) => work = work.saturating_add(cost),
+                Err(text) => {
+                    error = Some(Reason::QueryFailed(text));
+                    break;
+                }
+            }
+            (count, length) = (count + 1, self.replies.len());
+            if !queries.is_empty() && !may_continue() {
+                break;
+            }
+        }
 
         // Do this even after a failure, because the next commands' replies use the same buffer.
-        let replies = self.replies.take();
-        let error = self.machine.as_durable().and_then(Durable::take_error);
-        ran.map_err(|fault| Reason::QueryFailed(fault.to_string()))?;
-        error.map_or(Ok(replies), |error| Err(Reason::QueryFailed(error.to_string())))
+        let mut replies = self.replies.take();
+        replies.truncate(length);
+        Answers { replies, count, error }
     }
 
-    /// Takes a view. The arguments and errors are the same as for [`ReplicatedState::query`].
+    /// Takes a view. The arguments are the same as for [`ReplicatedState::query`].
     pub(crate) fn view(&self, applied: Slot, now_ms: u64) -> Result<View<AnyView>, Reason> {
         let state = guard_io(|| self.machine.methods().view())
             .map_err(|error| Reason::QueryFailed(error.to_string()))?;
@@ -453,24 +529,19 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         Ok(View { state, slot: applied, time_ms, set_back_ms: self.set_back_ms })
     }
 
-    fn run_queries(&mut self, context: &Context, queries: &[u8]) {
-        let machine = &*self.machine;
-        let mut rest = queries;
-        let mut work = Duration::ZERO;
-        self.replies.reserve(64);
-        for index in 0usize.. {
-            if index.is_multiple_of(PREPARED) {
-                let _ = guard(|| machine.prefetch(next_items(rest, &mut [&[]; PREPARED])));
-            }
-            let has_room = self.replies.has_room_for_query() && work < WORK_BUDGET;
-            let Some(query) = take_item(&mut rest).filter(|_| has_room) else { break };
-            let cost = self.replies.add(|reply| machine.query_metered(context, query, reply));
-            work = work.saturating_add(cost);
-        }
+    /// Fails with the message of a panic, or of a durable state machine's error. A query cannot
+    /// change the state, so the state remains usable.
+    #[inline]
+    fn run_query(&mut self, context: &Context, query: &[u8]) -> Result<Duration, String> {
+        let Self { machine, replies, .. } = self;
+        let ran = guard(|| replies.add(|reply| machine.query_metered(context, query, reply)));
+        let error = machine.as_durable().and_then(Durable::take_error);
+        let cost = ran.map_err(|fault| fault.to_string())?;
+        error.map_or(Ok(cost), |error| Err(error.to_string()))
     }
 
     /// Mixes another word into the digest. A difference anywhere changes all later digests.
-    fn extend_digest(&mut self, word: u64) {
+    pub(super) fn extend_digest(&mut self, word: u64) {
         self.digest = prng::mix((self.digest ^ word).wrapping_add(prng::INCREMENT));
     }
 }
@@ -479,7 +550,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
-    use bytes::{BufMut, BytesMut};
+    use bytes::BufMut;
     use quorate_consensus::batch::{Part, put_item};
     use quorate_consensus::session::EPOCH_IDLE_MS;
     use quorate_consensus::{Incarnation, Member, NodeId};

@@ -10,8 +10,8 @@
 //! works with the uncorrected timestamps, so it adds the same amount to the wall clocks.
 
 use crate::clock::Clock;
-use quorate_consensus::Nanos;
 use quorate_consensus::batch::ResetTime;
+use quorate_consensus::{Nanos, Stamp};
 
 /// When replicated time is ahead of the majority's clocks, it runs slower by one part in this many.
 const SLOWDOWN: i128 = 10;
@@ -63,7 +63,7 @@ pub(crate) struct ReplicatedTime {
 
 impl ReplicatedTime {
     /// Whether it is time for an adjustment. Once per millisecond is enough, since that is the
-    /// resolution of timestamps.
+    /// resolution at which we read the wall clocks.
     pub(crate) fn is_due(&self, now: Nanos) -> bool {
         self.majority.is_none() || now.since(self.adjusted_at) >= Nanos::MILLISECOND
     }
@@ -121,6 +121,15 @@ impl ReplicatedTime {
         match u64::try_from(nanos) {
             Ok(nanos) => nanos / NANOS_PER_MS as u64,
             Err(_) => u64::try_from(nanos / NANOS_PER_MS).unwrap_or_default(),
+        }
+    }
+
+    /// Like [`ReplicatedTime::at`], with a fraction.
+    #[inline]
+    pub(crate) fn precise_at(&self, now: Nanos) -> Stamp {
+        match u64::try_from(i128::from(now.0) + self.offset) {
+            Ok(nanos) => Stamp::from_nanos(nanos),
+            Err(_) => Stamp { ms: self.at(now), fraction_ns: Some(0) },
         }
     }
 

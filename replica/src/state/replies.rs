@@ -13,7 +13,7 @@
 //!   session resends it. The caller only notices a delay.
 //!
 //! The work that a command does (`AnyStateMachine::apply_metered`) is just as unpredictable, and is
-//! charged to the same budget.
+//! charged to the same budget. So are the events that it emits.
 //!
 //! # Why a request and a batch have the same budget
 //!
@@ -24,6 +24,7 @@
 
 use crate::arena;
 use crate::state::guard::guard;
+use crate::state::scope;
 use crate::state::state_machine::{AnyStateMachine, Context};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{Group, put_item, take_item};
@@ -85,6 +86,11 @@ impl Replies {
         arena::reserve(&mut self.items, bytes);
     }
 
+    /// The size of the replies so far.
+    pub(crate) fn len(&self) -> usize {
+        self.items.len()
+    }
+
     /// Whether the replies so far leave enough budget for another query in the same read.
     pub(crate) fn has_room_for_query(&self) -> bool {
         self.items.len() < READ_BYTES_MAX
@@ -126,7 +132,9 @@ impl Replies {
         let mut commands = group.commands;
         let mut index = 0;
         let mut work_bytes = 0;
-        while index < count && self.items.len() + work_bytes < room {
+        let spent_before = scope::spent();
+        let effects = || scope::spent() - spent_before;
+        while index < count && self.items.len() + work_bytes + effects() < room {
             if count > 1 && (index as usize).is_multiple_of(PREPARED) {
                 let _ = guard(|| machine.prefetch(next_items(commands, &mut [&[]; PREPARED])));
             }
@@ -147,7 +155,7 @@ impl Replies {
         }
         self.release_large_buffer();
         let replies = arena::take_payload(&mut self.items);
-        Applied { spent: replies.len() + work_bytes, replies, end: index }
+        Applied { spent: replies.len() + work_bytes + effects(), replies, end: index }
     }
 }
 

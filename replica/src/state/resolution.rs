@@ -22,6 +22,7 @@ use super::parts::RESOLVED_BYTES_MAX;
 use super::replicated_state::{Position, ReplicatedState};
 use crate::checkpoint::view::CheckpointView;
 use crate::state::guard::guard;
+use crate::state::scope::{Mode, Scope};
 use crate::state::state_machine::{AnyStateMachine, Context, StateMachine};
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::batch::{
@@ -99,7 +100,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         let Some((stamp, mut rest)) = batch.bytes.split_at_checked(BATCH_HEADER_BYTES) else {
             return batch.clone();
         };
-        let (due, stamp_ms) = self.dry_run(slot, batch);
+        let (due, stamp_ms, fraction_ns) = self.dry_run(slot, batch);
         // A position is a command's distance from the end of the batch, which `apply` knows from
         // the bytes that remain. It stores that in a cell that it shares with the recorder.
         let command_at = |from_end: &usize| take_item(&mut &rest[rest.len() - from_end..]);
@@ -107,6 +108,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
 
         let context = self.context(slot, stamp_ms);
         let used = batch.bytes.len() + PREFIX_BYTES * commands.len();
+        // The state machine may try the commands out, and must leave nothing behind.
+        let _scope = Scope::enter(Mode::Discard, fraction_ns);
         let replacements =
             self.machine.resolve(&context, &commands, RESOLVED_BYTES_MAX.saturating_sub(used));
         let mut replacements = due.into_iter().zip(replacements).peekable();
@@ -143,13 +146,14 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
 
     /// Returns the [`Position`] of each command in `batch` that would reach the state machine if
     /// all replies were small, and the timestamp at which they would.
-    fn dry_run(&mut self, slot: Slot, batch: &Value) -> (Vec<usize>, u64) {
+    fn dry_run(&mut self, slot: Slot, batch: &Value) -> (Vec<usize>, u64, u32) {
         let position = Position::default();
         let recorder =
             Recorder { position: position.clone(), due: Vec::new(), is_interrupted: false };
         let mut copy = ReplicatedState::new(Box::new(recorder), Versions::default());
         copy.position = position;
         copy.time_ms = self.time_ms;
+        copy.fraction_ns = self.fraction_ns;
         copy.set_back_ms = self.set_back_ms;
         copy.entered = self.entered;
         copy.budget = self.budget;
@@ -168,7 +172,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         copy.replies = std::mem::take(&mut self.replies);
         copy.apply(slot, batch, &mut ()).expect("the recorder never fails");
         self.replies = copy.replies;
-        (copy.machine.due, copy.time_ms)
+        (copy.machine.due, copy.time_ms, copy.fraction_ns)
     }
 }
 

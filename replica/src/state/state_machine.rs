@@ -5,12 +5,14 @@ use crate::identity::{ApplicationIdentity, MachineKind};
 use crate::state::durable::Durable;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Slot;
+use quorate_consensus::session::{Ended, SessionInfo};
 use std::any::Any;
 use std::io::{self, Read};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// The slot, the time and the application version under which a command or query runs.
+/// The slot, the time and the application version under which a command or query runs. Its methods
+/// tell you who sent a command, and emit events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Context {
     /// The command's slot. For a query, this is the newest applied slot.
@@ -59,7 +61,8 @@ pub type Describer = fn(&[u8]) -> String;
 /// | --- | --- |
 /// | rolling upgrades | [`versions`](Self::versions) |
 /// | a name that doesn't depend on the type | [`application_name`](Self::application_name) |
-/// | leases and expiry | [`next_deadline_ms`](Self::next_deadline_ms), [`advance`](Self::advance) |
+/// | timers and expiry | [`next_deadline_ms`](Self::next_deadline_ms), [`advance`](Self::advance) |
+/// | locks, or cancel on disconnect | [`session_ended`](Self::session_ended) |
 /// | long reads that do not block commands | [`view`](Self::view) |
 /// | revisions or fencing tokens | [`enter_new_cluster`](Self::enter_new_cluster) |
 /// | detecting diverged state early | [`checkpoint_format`](Self::checkpoint_format) |
@@ -86,6 +89,7 @@ pub type Describer = fn(&[u8]) -> String;
 ///
 /// ```
 /// # use quorate_replica::{AnyView, CheckpointView, Context, StateMachine};
+/// # use quorate_consensus::session::{Ended, SessionInfo};
 /// # use bytes::BytesMut;
 /// use std::io::{self, Read};
 /// use std::ops::RangeInclusive;
@@ -121,6 +125,12 @@ pub type Describer = fn(&[u8]) -> String;
 ///     }
 ///     fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
 ///         self.inner.enter_new_cluster(context)
+///     }
+///     fn session_opened(&mut self, at: &Context, session: &SessionInfo) -> io::Result<()> {
+///         self.inner.session_opened(at, session)
+///     }
+///     fn session_ended(&mut self, at: &Context, it: &SessionInfo, why: Ended) -> io::Result<()> {
+///         self.inner.session_ended(at, it, why)
 ///     }
 ///     fn view(&self) -> io::Result<AnyView> { self.inner.view() }
 ///     fn checkpoint_format(&self) -> Option<u32> { self.inner.checkpoint_format() }
@@ -213,13 +223,8 @@ pub trait StateMachine: Send + 'static {
     /// Called when replicated time has advanced to `context.time_ms`. The call comes before a
     /// batch's commands, even if no deadline is due.
     ///
-    /// # Leases and outages
-    ///
-    /// Time also passes while the cluster has no quorum, when clients cannot renew their leases. To
-    /// keep leases from expiring because of an outage, store the last time in your state, and
-    /// while there are leases, ask for a deadline at most half a second later. If a call comes much
-    /// later than that, an outage has just ended, and you can give each lease its full duration
-    /// again.
+    /// Time also passes while the cluster has no quorum, when clients cannot renew anything. For a
+    /// lease, use a session instead: see [`Context::keep_session`].
     fn advance(&mut self, _context: &Context) -> io::Result<()> {
         Ok(())
     }
@@ -244,6 +249,26 @@ pub trait StateMachine: Send + 'static {
     /// The old cluster may have executed commands that are missing from this state. If you hand out
     /// revisions or fencing tokens, skip past any that the old cluster may have used.
     fn enter_new_cluster(&mut self, _context: &Context) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Called when a named session has been opened, before its first command. If it has fenced
+    /// another one, [`session_ended`](Self::session_ended) has been called for that one.
+    fn session_opened(&mut self, _context: &Context, _session: &SessionInfo) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Called once for each named session, after its last command. Release the client's locks or
+    /// cancel its orders here.
+    ///
+    /// Every replica makes the call in the same slot, after that slot's commands and before
+    /// [`end_batch`](Self::end_batch).
+    fn session_ended(
+        &mut self,
+        _context: &Context,
+        _session: &SessionInfo,
+        _why: Ended,
+    ) -> io::Result<()> {
         Ok(())
     }
 
@@ -318,6 +343,19 @@ impl StateMachine for Box<dyn StateMachine> {
 
     fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
         (**self).enter_new_cluster(context)
+    }
+
+    fn session_opened(&mut self, context: &Context, session: &SessionInfo) -> io::Result<()> {
+        (**self).session_opened(context, session)
+    }
+
+    fn session_ended(
+        &mut self,
+        context: &Context,
+        session: &SessionInfo,
+        why: Ended,
+    ) -> io::Result<()> {
+        (**self).session_ended(context, session, why)
     }
 
     fn view(&self) -> io::Result<AnyView> {

@@ -1,5 +1,5 @@
 //! Simulates remote clients, with the library's real [`ClientState`] at one end of a simulated
-//! connection and its [`Call`]s at the other.
+//! connection and its [`Calls`] at the other.
 //!
 //! Connections delay bytes, split them at arbitrary points, stall and break. Data that a client
 //! wrote to an abandoned connection may still arrive much later. A client may sleep until its
@@ -13,12 +13,12 @@ use crate::run::await_condition;
 use crate::shape::{MS, SessionsShape};
 use crate::world::{World, WorldEvent};
 use bytes::{Bytes, BytesMut};
-use quorate::ClientOptions;
 use quorate::client_protocol::{
-    Call, ClientMessage, ClientState, Disconnect, ReplicaMessage, Request, take_client_message,
+    Calls, ClientMessage, ClientState, Disconnect, ReplicaMessage, take_client_message,
 };
-use quorate_consensus::Nanos;
+use quorate::{Client, ClientOptions};
 use quorate_consensus::batch::{CONTROL_SESSION, SessionCommand, take_group};
+use quorate_consensus::{Nanos, Slot};
 use quorate_replica::PortRequests;
 use quorate_replica::{Consistency, Failure, GroupOutcome, Handle, Pending, Reason};
 use std::collections::VecDeque;
@@ -28,8 +28,6 @@ use std::time::Duration;
 
 /// The interval of [`ClientState::on_time`], as in the thread of a client.
 const TICK: u64 = 10 * MS;
-/// A client gives up on a replica that has not greeted it within this time.
-const CONNECT_TIMEOUT: u64 = 1_000 * MS;
 /// Maximum number of requests that a client has in flight.
 const IN_FLIGHT_MAX: usize = 4;
 
@@ -57,8 +55,8 @@ struct Connection {
     epoch: u64,
     requests: Pipe,
     replies: Pipe,
-    calls: Vec<Call>,
-    copies: Vec<Pending<GroupOutcome>>,
+    calls: Calls,
+    copies: Vec<Pending<(Slot, GroupOutcome)>>,
 }
 
 enum Asked {
@@ -79,6 +77,7 @@ struct InFlight {
 /// A process with a client.
 pub(crate) struct Remote {
     state: ClientState,
+    client: Client,
     random: Random,
     connection: Option<Connection>,
     /// Connections that it has left. The replica may still read from them.
@@ -102,8 +101,10 @@ impl Remote {
         let mut options = ClientOptions::new((0..nodes).map(|node| node.to_string()));
         options.session_idle = Duration::from_millis(shape.idle_ms);
         options.response_timeout = Duration::from_nanos(shape.response_timeout);
+        let (state, client) = ClientState::with_client(&options, random.word());
         Self {
-            state: ClientState::new(&options, random.word()),
+            state,
+            client,
             random,
             connection: None,
             abandoned: Vec::new(),
@@ -191,18 +192,19 @@ impl World {
     }
 
     fn submit(&mut self, remote: &mut Remote, asked: Asked, timeout: u64) {
-        let deadline = self.client_clock() + Nanos(timeout);
-        let (request, pending) = match &asked {
+        let deadline = self.client_clock() + Nanos(timeout.next_multiple_of(MS));
+        let client = remote.client.with_timeout(Duration::from_nanos(timeout));
+        let pending = match &asked {
             Asked::Write(command) => {
                 remote.proposed.push(command.number);
                 self.log(|| {
                     format!("a remote client sends #{} until {deadline:?}", command.number)
                 });
-                Request::new(&command.encode(), None, deadline)
+                client.propose(&command.encode())
             }
-            Asked::Read(key) => Request::new(&[*key], Some(Consistency::Linearizable), deadline),
+            Asked::Read(key) => client.query(&[*key], Consistency::Linearizable),
         };
-        remote.state.submit(request);
+        remote.state.take_requests(self.client_clock());
         self.clients.requests += 1;
         let call = self.clients.tick();
         remote.in_flight.push(InFlight { asked, pending, call, deadline, is_retried: false });
@@ -260,21 +262,22 @@ impl World {
             // Simulated clients outlive a recovery, so all clusters look alike to them.
             cluster.id = cluster.id.min(1);
         }
-        match remote.state.on_greeting(welcome.as_ref().ok_or("no greeting")) {
+        match remote.state.on_greeting(welcome.as_ref().ok_or("no greeting"), self.client_clock()) {
             Ok(()) => {
-                let epoch = listener.map_or(0, |(epoch, _)| epoch);
+                let (epoch, handle) = listener.expect("it has sent a welcome");
                 let [requests, replies] = Default::default();
                 remote.connection = Some(Connection {
                     node,
                     epoch,
                     requests,
                     replies,
-                    calls: vec![],
+                    calls: Calls::new(&handle, None),
                     copies: vec![],
                 });
             }
             Err(pause) => {
-                let waited = if self.replicas[node].paused { CONNECT_TIMEOUT } else { 0 };
+                let waited =
+                    if self.replicas[node].paused { remote.state.connect_timeout().0 } else { 0 };
                 remote.idle_until = remote.idle_until.max(self.now + waited + pause.0);
             }
         }
@@ -305,7 +308,8 @@ impl World {
     fn serve_connections(&mut self, index: usize, remote: &mut Remote, shape: &SessionsShape) {
         for mut connection in std::mem::take(&mut remote.abandoned) {
             self.read_requests(&mut connection, remote, shape);
-            connection.calls.retain_mut(|call| !call.is_query() && poll(call).is_pending());
+            connection.calls.cancel_reads();
+            take_output(&mut connection.calls);
             let is_empty = connection.requests.pieces.is_empty() && connection.calls.is_empty();
             if !is_empty && !self.has_ended(&connection) {
                 remote.abandoned.push(connection);
@@ -314,16 +318,11 @@ impl World {
 
         let Some(mut connection) = remote.connection.take() else { return };
         if let Some(handle) = self.read_requests(&mut connection, remote, shape) {
-            let mut out = BytesMut::new();
-            connection.calls.retain_mut(|call| {
-                let Poll::Ready(outcome) = poll(call) else { return true };
-                ReplicaMessage::outcome(&handle, call.id, outcome).encode(&mut out);
-                false
-            });
+            let out = take_output(&mut connection.calls);
             if !out.is_empty() {
                 let clock_ms = self.client_clock().0 / MS;
                 remote.lead_ms = remote.lead_ms.max(handle.stamp_ms() as i64 - clock_ms as i64);
-                self.write(index, &mut connection.replies, out.freeze(), shape, &mut remote.random);
+                self.write(index, &mut connection.replies, out, shape, &mut remote.random);
             }
         }
         remote.connection = Some(connection);
@@ -344,10 +343,7 @@ impl World {
                 ClientMessage::Group { group, .. } => Some(group.clone()),
                 _ => None,
             };
-            if let ClientMessage::Cancel { id } = message {
-                connection.calls.retain(|call| call.id != id);
-            }
-            connection.calls.extend(Call::submit(&handle, message));
+            connection.calls.submit(message).expect("the client is correct");
             if let Some(group) = group {
                 connection.copies.extend(self.disturb_session(remote, &handle, &group, shape));
             }
@@ -370,7 +366,7 @@ impl World {
         handle: &Handle,
         group: &Bytes,
         shape: &SessionsShape,
-    ) -> Option<Pending<GroupOutcome>> {
+    ) -> Option<Pending<(Slot, GroupOutcome)>> {
         let session = take_group(&mut &group[..])?.header.session;
         if session == CONTROL_SESSION {
             if remote.beginning.first() != Some(group) {
@@ -491,6 +487,13 @@ impl World {
             }
         }
     }
+}
+
+fn take_output(calls: &mut Calls) -> Bytes {
+    calls.poll(&Context::from_waker(Waker::noop()));
+    let output = Bytes::copy_from_slice(calls.output());
+    calls.consume(output.len());
+    output
 }
 
 fn poll<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {

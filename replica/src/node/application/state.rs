@@ -495,6 +495,12 @@ impl Application {
         (outcomes.drain(..), &state.sessions)
     }
 
+    /// Wakes the subscribers for which a [`Work::Apply`] has emitted events.
+    #[inline]
+    pub(super) fn wake_subscribers(&mut self) {
+        self.machine().state.woken.clear();
+    }
+
     /// The state and its format, if the applied value has started a comparison (rule D4).
     #[inline]
     pub(super) fn take_compared(&mut self) -> Option<(CheckpointView, u32)> {

@@ -212,8 +212,9 @@ impl Running<'_> {
             }
             Work::Read { .. } => {
                 env.shared.is_querying.store(false, Ordering::Relaxed);
-                metrics.counters.requests_failed +=
-                    clients.reads.end_task(application.reads(env), env.now());
+                let task = application.reads(env);
+                clients.sessions.callers.watch(task.relay.take(), env.now());
+                metrics.counters.requests_failed += clients.reads.end_task(task, env.now());
             }
             Work::Apply(slot) => self.deliver_outcomes(slot, started_at),
         }
@@ -248,10 +249,12 @@ impl Running<'_> {
         clients.sessions.attendance.on_applied(application.summary().time_ms, at);
         let leads = self.core.own_ballot();
         let (outcomes, table) = application.take_outcomes();
+        clients.sessions.on_slot(slot);
         for outcome in outcomes {
             clients.sessions.deliver(outcome, table, leads, at, metrics);
         }
         clients.sessions.proxy.measure(now);
+        application.wake_subscribers();
 
         if let Some((view, format)) = application.take_compared() {
             divergence.digests.states.on_begun(slot);

@@ -45,7 +45,11 @@ pub(crate) struct Summary {
     pub(crate) limit: CommandLimit,
     /// Whether the last applied value was a part of a longer batch.
     pub(crate) has_parts: bool,
+    /// Whether the rules of protocol version 4 apply (rule V9).
+    pub(crate) is_extended: bool,
     /// The timestamp at which [`crate::StateMachine::next_deadline_ms`] is reached.
+    timer_ms: Option<u64>,
+    /// When the leader has to commit a timestamp: for that timer, or for the named sessions.
     pub(crate) deadline_ms: Option<u64>,
 }
 
@@ -65,19 +69,31 @@ impl Summary {
     /// The replicated time after which this state is too old to read, because something in it
     /// should have expired.
     pub(crate) fn outdated_at_ms(&self) -> Option<u64> {
-        Some(self.deadline_ms?.saturating_add(DEADLINE_LAG_MS_MAX))
+        Some(self.timer_ms?.saturating_add(DEADLINE_LAG_MS_MAX))
     }
 
     pub(crate) fn of(state: &ReplicatedState<dyn AnyStateMachine>) -> Self {
         let ReplicatedState { time_ms, set_back_ms, digest, entered, limit, .. } = *state;
-        let deadline_ms = guard(|| state.machine.methods().next_deadline_ms())
+        let timer_ms = guard(|| state.machine.methods().next_deadline_ms())
             .unwrap_or_else(|_| Some(state.machine_time_ms(time_ms) + UNKNOWN_DEADLINE_MS));
-        let deadline_ms = deadline_ms.map(|ms| {
+        let timer_ms = timer_ms.map(|ms| {
             let stamp_ms = ms.saturating_add(set_back_ms);
             if stamp_ms > time_ms { stamp_ms } else { time_ms.saturating_add(OVERDUE_PAUSE_MS) }
         });
-        let has_parts = !state.parts.is_empty();
-        Self { time_ms, set_back_ms, digest, entered, limit, has_parts, deadline_ms }
+        Self {
+            time_ms,
+            set_back_ms,
+            digest,
+            entered,
+            limit,
+            has_parts: !state.parts.is_empty(),
+            is_extended: state.sessions.is_extended(),
+            timer_ms,
+            deadline_ms: match state.sessions.next_tick_ms() {
+                Some(tick_ms) => Some(tick_ms.min(timer_ms.unwrap_or(u64::MAX))),
+                None => timer_ms,
+            },
+        }
     }
 }
 
@@ -155,8 +171,8 @@ impl Task {
                 Work::Resolve(slot) => *value = state.resolve(*slot, value),
                 Work::Read { slot, time_ms } => reads.run(
                     || clock_start.map(clock::elapsed),
-                    state,
-                    |state, queries| state.query(*slot, *time_ms, queries),
+                    (state, *slot),
+                    |state, queries, more| state.query(*slot, *time_ms, queries, more),
                     |state| state.view(*slot, *time_ms),
                 ),
                 Work::Commit { position, bytes } => {

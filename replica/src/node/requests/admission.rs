@@ -16,7 +16,6 @@ use crate::node::requests::members::{Barrier, DiskTest, MembersRequest, next_ste
 use crate::node::requests::reads::Read;
 use crate::node::status::vitals::is_unfit;
 use crate::status::{Availability, Problem};
-use bytes::Bytes;
 use quorate_consensus::{
     Address, Change, Configuration, Member, MemberChange, Message, NodeId, ReconfigurationError,
     RowFlags, Slot, TransferError,
@@ -254,10 +253,7 @@ impl Running<'_> {
 
     pub(super) fn begin_barrier(&mut self, terms: Terms) -> Barrier {
         let (passed, barrier) = oneshot::channel();
-        let read = Read {
-            queries: Queries { count: 0, items: Bytes::new(), reply: Reader::Replies(passed) },
-            terms,
-        };
+        let read = Read { queries: Queries::none(Reader::Barrier(passed)), terms };
         self.read(Consistency::Linearizable, read);
         barrier
     }

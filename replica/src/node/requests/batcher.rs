@@ -13,7 +13,7 @@ use crate::options::COMMAND_BYTES_LIMIT;
 use crate::state::resolution::has_unresolved;
 use bytes::Bytes;
 use quorate_consensus::batch::{BATCH_HEADER_BYTES, Part, take_group};
-use quorate_consensus::{Ballot, Payload, Slot, Value, ValueKind};
+use quorate_consensus::{Ballot, Payload, Slot, Stamp, Value, ValueKind};
 use std::collections::VecDeque;
 
 /// The maximum total size of forwarded commands, enough for several followers' windows. Further
@@ -30,8 +30,8 @@ pub(crate) struct Batcher {
     forwarded: VecDeque<Bytes>,
     forwarded_bytes: usize,
     buffer: BatchBuffer,
-    /// Newest timestamp that this replica assigned as leader, in milliseconds since 1970.
-    stamp_ms: u64,
+    /// Newest timestamp that this replica assigned as leader.
+    stamp: Stamp,
     /// Recognizes commands that the leader resolves before it proposes them (rule S13).
     is_unresolved: Option<fn(&[u8]) -> bool>,
     /// The next batch, if it contains such a command. No other batch may overtake it.
@@ -49,6 +49,8 @@ pub(crate) struct Batcher {
 /// What the next batch may contain.
 pub(crate) struct Allowance<'a> {
     pub(crate) at: Moment,
+    /// See [`Stamp::fraction_ns`].
+    pub(crate) fraction_ns: Option<u32>,
     /// This replica's ballot, if it is the leader.
     pub(crate) leads: Option<Ballot>,
     /// The batch's approximate maximum size. With 0, it only contains its timestamp.
@@ -111,7 +113,7 @@ impl Batcher {
 
     #[inline]
     pub(crate) fn stamp_ms(&self) -> u64 {
-        self.stamp_ms
+        self.stamp.ms
     }
 
     /// Drops everything that is tied to the leadership. It is up to the senders to resend forwarded
@@ -121,15 +123,17 @@ impl Batcher {
         self.forwarded.clear();
         self.forwarded_bytes = 0;
         self.held = None;
-        self.stamp_ms = self.stamp_ms.min(applied_ms);
+        self.stamp = Stamp { ms: self.stamp.ms.min(applied_ms), fraction_ns: None };
     }
 
     /// Builds a batch. Its commands count as sent from now on.
     #[inline]
     pub(crate) fn next(&mut self, sessions: &mut Sessions, allowed: &Allowance<'_>) -> BuiltBatch {
         // Rule T1.
-        self.stamp_ms = self.stamp_ms.max(allowed.at.stamp_ms);
-        let at = Moment { stamp_ms: self.stamp_ms, ..allowed.at };
+        let now = Stamp { ms: allowed.at.stamp_ms, fraction_ns: allowed.fraction_ns };
+        let fraction_ns = self.stamp.fraction_ns.or(now.fraction_ns.map(|_| 0));
+        self.stamp = now.max(Stamp { fraction_ns, ..self.stamp });
+        let at = Moment { stamp_ms: self.stamp.ms, ..allowed.at };
         // A `Leadership`'s commands get their own batches, which alternate with the others. Few
         // applications use it, and this keeps it out of `gather`, which runs for every commit.
         let has_others =
@@ -201,7 +205,8 @@ impl Batcher {
                     // Nothing can be added to such a batch, but the other sources come first in
                     // later ones.
                     if self.buffer.is_empty()
-                        && let Some((bytes, taken)) = local.take_in_place(sources.len() - 1, at)
+                        && let Some((bytes, taken)) =
+                            local.take_in_place(sources.len() - 1, at, self.stamp)
                     {
                         local.on_sent(taken, at);
                         return (bytes.into(), taken.commands.into());
@@ -248,7 +253,7 @@ impl Batcher {
     #[inline(always)]
     fn put(&mut self, groups: &[u8]) {
         if self.buffer.is_empty() {
-            self.buffer.put([&self.stamp_ms.to_le_bytes(), groups]);
+            self.buffer.put([&self.stamp.to_bytes(), groups]);
         } else {
             self.buffer.put([groups]);
         }
@@ -376,7 +381,14 @@ mod tests {
     fn next(batcher: &mut Batcher, ms: u64, bytes_max: usize) -> Option<Value> {
         let mut sessions = fixtures::sessions();
         sessions.local.on_opened(Nanos(0));
-        let allowed = Allowance { at: at(ms), leads: None, bytes_max, followers: 2, prefix: &[] };
+        let allowed = Allowance {
+            at: at(ms),
+            fraction_ns: None,
+            leads: None,
+            bytes_max,
+            followers: 2,
+            prefix: &[],
+        };
         batcher.next(&mut sessions, &allowed).value
     }
 

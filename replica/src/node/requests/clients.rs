@@ -2,6 +2,7 @@
 
 use crate::client::deadlines::{Deadlines, TimedReply};
 use crate::client::outcome::{Failure, Reason};
+use crate::events::store::Condition;
 use crate::node::requests::activation::ActivationRequest;
 use crate::node::requests::command_limit::LimitRequest;
 use crate::node::requests::lifecycle::Lifecycle;
@@ -28,6 +29,8 @@ pub(crate) struct Clients {
     pub(crate) transfer: Option<TimedReply<NodeId>>,
     pub(crate) deadlines: Deadlines,
     pub(crate) lifecycle: Lifecycle,
+    /// What the subscribers were last told.
+    pub(crate) condition: Condition,
 }
 
 impl Clients {
@@ -43,6 +46,7 @@ impl Clients {
             transfer: None,
             deadlines: Deadlines::default(),
             lifecycle: Lifecycle::default(),
+            condition: Condition::default(),
         }
     }
 

@@ -11,10 +11,10 @@ use crate::client::local_client::LocalClient;
 use crate::client::operations::{Init, Operation};
 use crate::client::outcome::Reason;
 use crate::client::quota::Quota;
-use crate::client::request::{BatchKey, Body, Request};
+use crate::client::request::{BatchKey, Body, ReadKey, Request};
 use crate::client::shared::Shared;
 use crate::identity::unnamed::UNVERSIONED_ACTIVATION;
-use crate::node::requests::sessions::{Expiry, Sessions, parse_group};
+use crate::node::requests::sessions::{Expiry, Sessions, is_renewal, parse_group};
 use crate::state::guard::guard;
 use crate::state::state_machine::CommandFilter;
 use quorate_consensus::batch::{CONTROL_SESSION, take_item};
@@ -33,6 +33,7 @@ pub(crate) struct Inbox {
     undated: usize,
     /// An empty queue, which we swap for the callers' batches so that neither side allocates.
     spare: VecDeque<CallerBatch<BatchKey, Completer>>,
+    spare_reads: VecDeque<CallerBatch<ReadKey, Completer>>,
 }
 
 /// The parts of the replica's state that affect admission.
@@ -136,7 +137,8 @@ impl Inbox {
     /// Queues a request that has arrived in this iteration.
     pub(crate) fn push(&mut self, mut request: Request, now: Nanos) {
         request.terms.arrived_at = now;
-        match request.body {
+        match &request.body {
+            Body::Group { bytes, .. } if is_renewal(bytes) => self.writes.push_front(request),
             Body::Proposal(_) | Body::Group { .. } => self.writes.push_back(request),
             Body::Read { .. } | Body::Operation(_) => self.others.push_back(request),
         }
@@ -145,14 +147,20 @@ impl Inbox {
     /// Takes the requests from other threads. Those that arrive during this call wait for the next
     /// iteration, or fast callers could prolong this one indefinitely.
     pub(crate) fn take_shared(&mut self, shared: &Shared, now: Nanos) {
-        // Count the others first. A caller's command is then never picked up later than a request
+        // Take the others first. A caller's command is then never picked up later than a request
         // that it makes afterwards.
         let others = shared.requests.len();
+        if !shared.reads.is_empty() {
+            shared.reads.take(&mut self.spare_reads);
+        }
         if !shared.batches.is_empty() {
             shared.batches.take(&mut self.spare);
             while let Some(batch) = self.spare.pop_front() {
                 self.push(batch.into(), now);
             }
+        }
+        while let Some(batch) = self.spare_reads.pop_front() {
+            self.push(batch.into(), now);
         }
         for request in (0..others).map_while(|_| shared.requests.pop()) {
             self.push(request, now);
@@ -405,11 +413,7 @@ mod tests {
         let mut replica = Replica::new();
         let _waiting = [(); 2].map(|()| replica.propose(100, false).unwrap());
         let reply = tokio::sync::oneshot::channel().0;
-        let queries = Queries {
-            count: 0,
-            items: bytes::Bytes::new(),
-            reply: crate::client::view::Reader::Replies(reply),
-        };
+        let queries = Queries::none(crate::client::view::Reader::Barrier(reply));
         let read = Body::Read { queries, consistency: Consistency::Stale };
         replica.push(read, Terms::new(Nanos(0))).unwrap();
         assert_eq!(replica.propose(100, false).err(), Some(Reason::Busy));

@@ -11,7 +11,7 @@ use crate::state::omissions::Omissions;
 use quorate_consensus::batch::{
     CONTROL_SESSION, NewCluster, Part, ResetTime, take_group, take_item,
 };
-use quorate_consensus::{Entry, Nanos, Paxos, PersistNumber, Slot, ValueKind};
+use quorate_consensus::{Entry, Nanos, Paxos, PersistNumber, Slot, Stamp, ValueKind};
 use quorate_pmem_log::{Log, LogError};
 
 /// Maximum number of waiting reads.
@@ -148,7 +148,7 @@ fn add_executed(committed: &mut Committed, entry: &Entry, omissions: &Omissions)
         (ValueKind::Commands, Some(batch)) if Part::of_batch(&value.bytes).is_none() => batch,
         _ => return,
     };
-    add(LogEvent::TimeStamp(u64::from_le_bytes(*stamp)));
+    add(LogEvent::TimeStamp(Stamp::from_bytes(*stamp).ms));
 
     let mut number = 0;
     while let Some(mut group) = take_group(&mut groups) {

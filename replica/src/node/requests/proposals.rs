@@ -10,7 +10,7 @@ use crate::node::requests::sessions::{Moment, Route};
 use bytes::Bytes;
 use quorate_consensus::batch::{CommandLimit, NewCluster, groups_are_whole};
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Message, Nanos, NodeId, Value};
+use quorate_consensus::{Message, Nanos, NodeId, PROTOCOL_SESSIONS, Value};
 use std::sync::atomic::Ordering;
 
 impl Running<'_> {
@@ -97,7 +97,7 @@ impl Running<'_> {
         }
 
         while room > 0 && self.is_batch_due() {
-            let prefix = self.prefix();
+            let (prefix, has_fraction) = (self.prefix(), self.has_precise_stamps());
             let Parts { env, time, throttle, clients, batcher, metrics, .. } = self.parts;
             let bytes_max = if !throttle.is_open() {
                 0
@@ -107,9 +107,10 @@ impl Running<'_> {
                 env.options.unstable.batch_bytes_max.max(1)
             };
             let now = env.after_arrivals();
-            let at = Moment { now: env.now(), stamp_ms: time.at(now) };
+            let stamp = time.precise_at(now);
             let allowed = Allowance {
-                at,
+                at: Moment { now: env.now(), stamp_ms: stamp.ms },
+                fraction_ns: stamp.fraction_ns.filter(|_| has_fraction),
                 leads: self.core.own_ballot(),
                 bytes_max,
                 followers: self.core.peer_nodes().count(),
@@ -138,6 +139,15 @@ impl Running<'_> {
         if metrics.proposed.len() < env.options.window_slots_max as usize {
             metrics.proposed.push_back((slot, env.now()));
         }
+    }
+
+    /// Whether every member is known to understand timestamps with a fraction (rule V9).
+    #[inline]
+    fn has_precise_stamps(&self) -> bool {
+        let configurations = self.core.configurations();
+        self.parts.application.summary().is_extended
+            || configurations.latest().protocol >= PROTOCOL_SESSIONS
+                && configurations.latest_slot() <= self.core.commit_slot()
     }
 
     /// The groups that every batch starts with until one such batch is applied, since any of them
@@ -193,7 +203,7 @@ impl Running<'_> {
         })
     }
 
-    /// Whether one of the state machine's deadlines has passed without a timestamp that covers it.
+    /// Whether one of the state's deadlines has passed without a timestamp that covers it.
     fn tick_is_due(&self) -> bool {
         let deadline = self.parts.application.summary().deadline_ms;
         deadline.is_some_and(|due| {

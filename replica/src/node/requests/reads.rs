@@ -17,21 +17,22 @@
 //! process, but only 73,000 instead of 63,000 over RESP. That gain does not justify a lock around
 //! the state, a second trait, and a second read path that bypasses admission control.
 
+use crate::client::completion::{Completer, Relay};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{Queries, Terms};
 use crate::client::view::{Reader, View};
 use crate::node::requests::sessions::Expiry;
 use crate::state::guard::guard;
+use crate::state::replicated_state::Answers;
 use crate::state::state_machine::AnyView;
 use bytes::Bytes;
 use quorate_consensus::{Nanos, ReadReady, Slot};
 use std::collections::{BTreeMap, VecDeque};
-use tokio::sync::oneshot;
 
-/// Maximum number of waiting reads; further ones wait in the request queue.
-const READS_MAX: usize = 65_536;
-/// The maximum total size of the waiting reads' queries.
+/// The maximum total size of the waiting reads. Further ones wait in the request queue.
 const QUERY_BYTES_MAX: usize = 64 << 20;
+/// What each caller adds to that size, which allows 65,536 of them.
+const CALLER_BYTES: usize = 1 << 10;
 
 /// After this much time, a task does not start another read.
 const SLICE: Nanos = Nanos::from_millis(2);
@@ -40,10 +41,16 @@ const TASK_READS_MAX: usize = 256;
 /// Bytes of replies per iteration. The limit gives callers a chance to collect them in between.
 const REPLY_BYTES_PER_TURN: usize = 16 << 20;
 
-/// Queries of one client request.
+/// A batch of queries.
 pub(crate) struct Read {
     pub(crate) queries: Queries,
     pub(crate) terms: Terms,
+}
+
+impl Read {
+    fn bytes(&self) -> usize {
+        self.queries.items.len() + CALLER_BYTES * self.queries.reply.count() as usize
+    }
 }
 
 /// The waiting reads.
@@ -67,7 +74,7 @@ pub(crate) struct Reads {
     reply_bytes: usize,
     /// Number of bounded reads so far.
     bounded_arrivals: u64,
-    /// Size of the queries in `linearizable`, `bounded` and `ready`.
+    /// Size of the reads in `linearizable`, `bounded` and `ready`.
     bytes: usize,
     /// Time from [`Reads::pause`] that still has to be credited to the reads in the current task.
     paused: Nanos,
@@ -82,41 +89,85 @@ pub(crate) struct ReadTask {
     now: Nanos,
     reply_bytes: usize,
     failed: u64,
+    /// The callers of the last read, if they are still waking each other.
+    pub(crate) relay: Option<Relay>,
 }
 
 impl ReadTask {
-    /// Answers reads from `state` until the time slice or this iteration's reply budget is used up.
-    /// `clock` returns the current time, or `None` in a simulation.
+    /// Answers reads from `state`, which is at `slot`, until the time slice or this iteration's reply
+    /// budget is used up. `clock` returns the current time, or `None` in a simulation.
     pub(crate) fn run<S>(
         &mut self,
         clock: impl Fn() -> Option<Nanos>,
-        state: &mut S,
-        mut query: impl FnMut(&mut S, &[u8]) -> Result<Bytes, Reason>,
+        (state, slot): (&mut S, Slot),
+        mut query: impl FnMut(&mut S, &[u8], &mut dyn FnMut() -> bool) -> Answers,
         view: impl Fn(&S) -> Result<View<AnyView>, Reason>,
     ) {
         while self.has_budget()
-            && let Some(read) = self.reads.pop_front()
+            && let Some(mut read) = self.reads.pop_front()
         {
+            // The next query may take long, so nobody is left to the relay.
+            self.relay = None;
             // Callers that give up and retry would otherwise multiply the work.
-            if read.queries.reply.is_closed() {
+            if read.queries.reply.has_gone() {
+                if let Some(first) = self.keep_rest(&mut read, 1) {
+                    self.reads.push_front(Read { queries: first, terms: read.terms });
+                }
                 continue;
             }
-            let mut fail = |reason| {
-                self.failed += 1;
-                Failure::Rejected(reason)
-            };
+            if self.now >= read.terms.deadline() {
+                self.fail(read.queries.reply, Reason::TimedOut);
+                continue;
+            }
+
             match read.queries.reply {
-                reader if self.now >= read.terms.deadline() => reader.fail(fail(Reason::TimedOut)),
-                Reader::Replies(sender) => {
-                    let outcome = query(state, &read.queries.items);
-                    self.reply_bytes += outcome.as_ref().map_or(0, Bytes::len);
-                    let _ = sender.send(outcome.map_err(fail));
+                Reader::Replies(_) => {
+                    let end = (self.began + SLICE).min(read.terms.deadline());
+                    let is_whole = !read.queries.are_separate;
+                    let mut may_continue = || is_whole || clock().is_none_or(|now| now < end);
+                    let answers = query(state, &read.queries.items, &mut may_continue);
+                    self.deliver(read, answers, slot);
                 }
+                Reader::Barrier(sender) => drop(sender.send(Ok(Bytes::new()))),
                 // If the caller has gone, this runs the view's destructor.
-                Reader::View(sender) => drop(guard(|| sender.deliver(view(state).map_err(fail)))),
+                Reader::View(sender) => {
+                    let _ = guard(|| {
+                        let view = view(state).inspect_err(|_| self.failed += 1);
+                        sender.deliver(view.map_err(Failure::Rejected));
+                    });
+                }
             }
             self.now = clock().unwrap_or(self.now);
         }
+    }
+
+    /// Replies to the callers that have their answers. The others come next.
+    fn deliver(&mut self, mut read: Read, answers: Answers, slot: Slot) {
+        let Answers { replies, count, error } = answers;
+        // A failure is only reported once its query is the first one.
+        let error = error.filter(|_| count == 0 || !read.queries.are_separate);
+        let answered = self.keep_rest(&mut read, count.max(1)).unwrap_or(read.queries);
+        match (answered.reply, error) {
+            (reader, Some(reason)) => self.fail(reader, reason),
+            (Reader::Replies(callers), None) => {
+                self.reply_bytes += replies.len();
+                self.relay = callers.reply(replies, slot);
+            }
+            (Reader::Barrier(_) | Reader::View(_), None) => unreachable!("they have no queries"),
+        }
+    }
+
+    /// If `read` has more than `count` callers, returns the first `count` and puts the others back.
+    fn keep_rest(&mut self, read: &mut Read, count: u32) -> Option<Queries> {
+        let first = read.queries.split_to(count)?;
+        let rest = std::mem::replace(&mut read.queries, answered());
+        self.reads.push_front(Read { queries: rest, terms: read.terms });
+        Some(first)
+    }
+
+    fn fail(&mut self, reader: Reader, reason: Reason) {
+        self.failed += u64::from(reader.count());
+        reader.fail(Failure::Rejected(reason));
     }
 
     fn has_budget(&self) -> bool {
@@ -137,7 +188,7 @@ impl Reads {
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.len() < READS_MAX && self.bytes < QUERY_BYTES_MAX
+        self.bytes < QUERY_BYTES_MAX
     }
 
     pub(crate) fn are_idle(&self) -> bool {
@@ -146,13 +197,13 @@ impl Reads {
 
     /// Adds a linearizable read that the core will confirm by `ticket`.
     pub(crate) fn push_linearizable(&mut self, ticket: u64, read: Read) {
-        self.bytes += read.queries.items.len();
+        self.bytes += read.bytes();
         self.linearizable.push_back((ticket, read));
     }
 
     /// Adds a read that waits for `slot`.
     pub(crate) fn push_bounded(&mut self, slot: Slot, read: Read) {
-        self.bytes += read.queries.items.len();
+        self.bytes += read.bytes();
         self.bounded_arrivals += 1;
         self.bounded.insert((slot, self.bounded_arrivals), read);
     }
@@ -227,7 +278,7 @@ impl Reads {
         self.bytes -= query_bytes(&reads);
         self.paused = Nanos(0);
         let reply_bytes = self.reply_bytes;
-        *task = ReadTask { reads, began: now, now, reply_bytes, failed: 0 };
+        *task = ReadTask { reads, began: now, now, reply_bytes, failed: 0, relay: None };
     }
 
     /// Takes back the reads that `task` did not get to, and gives commands as much time as the task
@@ -261,16 +312,16 @@ impl Reads {
 
     /// Fails the reads that have expired. Returns their number.
     pub(crate) fn expire(&mut self, expiry: &Expiry) -> u64 {
-        let before = self.len();
+        let mut failed = 0;
         // An abandoned read is skipped when it comes up.
         let mut is_kept = |read: &mut Read, awaited: Slot| {
             let Some(reason) = expiry.of(&read.terms, || false) else { return true };
             // A stale read waits for slot 0, so it can only have been waiting for a busy state
             // machine.
             let reason = if awaited == Slot::ZERO { reason } else { Reason::NotApplied(awaited) };
-            self.bytes -= read.queries.items.len();
-            let reply =
-                std::mem::replace(&mut read.queries.reply, Reader::Replies(oneshot::channel().0));
+            self.bytes -= read.bytes();
+            let reply = std::mem::replace(&mut read.queries, answered()).reply;
+            failed += u64::from(reply.count());
             reply.fail(Failure::Rejected(reason));
             false
         };
@@ -279,7 +330,7 @@ impl Reads {
         self.bounded.retain(|(slot, _), read| is_kept(read, *slot));
         // No task follows that commit, and a later task must not be charged for the time since.
         self.commit_began.take_if(|_| self.ready.is_empty());
-        (before - self.len()) as u64
+        failed
     }
 
     /// Fails all reads, because this replica will never answer them.
@@ -293,18 +344,24 @@ impl Reads {
     }
 }
 
+/// What is left of a read whose callers have been taken out.
+fn answered() -> Queries {
+    Queries::none(Reader::Replies(Completer::default()))
+}
+
 fn query_bytes(reads: &VecDeque<Read>) -> usize {
-    reads.iter().map(|read| read.queries.items.len()).sum()
+    reads.iter().map(Read::bytes).sum()
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
+    use crate::client::pending::Pending;
     use crate::node::requests::sessions::fixtures::expiry;
     use std::cell::Cell;
 
-    type Caller = oneshot::Receiver<Result<Bytes, Failure>>;
+    type Caller = Pending;
 
     const TIMEOUT: Nanos = Nanos::from_millis(100);
 
@@ -313,14 +370,11 @@ mod tests {
     }
 
     fn request(count: u32, items: Bytes) -> (Read, Caller) {
-        let (reply, caller) = oneshot::channel();
-        (
-            Read {
-                queries: Queries { count, items, reply: Reader::Replies(reply) },
-                terms: Terms::new(TIMEOUT),
-            },
-            caller,
-        )
+        let mut callers = Completer::default();
+        let caller = Pending::batched(Ok(callers.add_caller()));
+        let queries =
+            Queries { count, items, are_separate: false, reply: Reader::Replies(callers) };
+        (Read { queries, terms: Terms::new(TIMEOUT) }, caller)
     }
 
     /// A ready read for each element. Its query takes this many milliseconds; 0 fails.
@@ -341,15 +395,16 @@ mod tests {
         let start = Nanos::from_millis(start_ms);
         let now = Cell::new(start);
         let mut ran = Vec::new();
-        let query = |(): &mut (), query: &[u8]| {
+        let query = |(): &mut (), query: &[u8], _: &mut dyn FnMut() -> bool| {
             ran.push(query[0]);
             now.set(now.get() + Nanos::from_millis(query[0].into()));
-            if query[0] == 0 { Err(Reason::QueryFailed("0".into())) } else { Ok(Bytes::new()) }
+            let error = (query[0] == 0).then(|| Reason::QueryFailed("0".into()));
+            Answers { replies: Bytes::new(), count: error.is_none().into(), error }
         };
 
         let mut task = ReadTask::default();
         reads.begin_task(&mut task, start);
-        task.run(|| Some(now.get()), &mut (), query, |()| unreachable!());
+        task.run(|| Some(now.get()), (&mut (), Slot::ZERO), query, |()| unreachable!());
         reads.end_task(&mut task, start);
         ran
     }
@@ -424,7 +479,7 @@ mod tests {
         let (mut reads, mut callers) = ready(&[9, 1, 8]);
         callers.remove(0);
         assert_eq!(run_task(&mut reads, 99), [1]);
-        assert_eq!(callers[1].try_recv().unwrap(), Err(Failure::Rejected(Reason::TimedOut)));
+        assert_eq!(callers.remove(1).wait(), Err(Failure::Rejected(Reason::TimedOut)));
     }
 
     // Rule R15.
@@ -432,7 +487,7 @@ mod tests {
     fn a_query_fails_alone() {
         let (mut reads, callers) = ready(&[1, 0, 1]);
         run_task(&mut reads, 0);
-        let answered = callers.into_iter().map(|mut caller| caller.try_recv().unwrap().is_ok());
+        let answered = callers.into_iter().map(|caller| caller.wait().is_ok());
         assert_eq!(answered.collect::<Vec<_>>(), [true, false, true]);
     }
 }

@@ -7,6 +7,8 @@ mod first_round;
 use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
 use crate::client::outcome::Reason;
 use crate::client::shared::Shared;
+use crate::events::retained::{DURABLE_EVENT_BYTES, EVENT_BYTES};
+use crate::events::store::EventStore;
 use crate::links::{LinkOptions, Links};
 use crate::node::application::Application;
 use crate::node::checkpoints::Checkpoints;
@@ -47,6 +49,7 @@ use quorate_consensus::{
 };
 use quorate_pmem_log::{CheckpointId, CheckpointStore, Corruption, Log, LogError, Recovered};
 use quorate_transport::Transport;
+use std::sync::Arc;
 
 /// Payload bytes per read while the log is searched for configurations.
 const SEARCH_BYTES: usize = 1 << 20;
@@ -85,7 +88,13 @@ impl Parts {
         let metrics = Metrics::new();
         let status = report::initial_status(&options, capabilities.versions, &log, &metrics);
         let (pool, application) = (links.transport.buffer_pool(), ownership.for_handshakes());
-        let shared = Shared::new(waker, pool, status, application, log.directory(), &options);
+        let event_bytes =
+            if machine.as_durable().is_some() { DURABLE_EVENT_BYTES } else { EVENT_BYTES };
+        let events = EventStore::new(options.event_bytes_max.unwrap_or(event_bytes));
+        let directory = log.directory();
+        let shared = Shared::new(waker, pool, status, application, directory, events, &options);
+        let mut application = Application::new(machine, capabilities, &options.internal.buggify);
+        application.change(|state| state.events = Arc::clone(&shared.events));
 
         let session = options.internal.seed | 1;
         let request_timeout = shared.request_timeout;
@@ -98,7 +107,7 @@ impl Parts {
             monitor: Monitor::new(request_timeout, nanos(options.election_timeout_max())),
             busy_timer: BusyTimer::default(),
             batcher: Batcher::new(capabilities.unresolved, buffer()),
-            application: Application::new(machine, capabilities, &options.internal.buggify),
+            application,
             env: Environment::new(options, shared),
             links,
             time: ReplicatedTime::default(),

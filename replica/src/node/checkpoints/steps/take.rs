@@ -395,6 +395,7 @@ impl Running<'_> {
         self.on_state_replaced(Sample { slot, digest: head.id.digest });
         // The restored session table has the outcomes of commands that are still in flight here.
         if let Some(state) = self.parts.application.state() {
+            self.parts.clients.sessions.on_slot(slot);
             self.parts.clients.sessions.on_restored(&state.sessions, self.parts.env.now());
         }
         self.trim_log();

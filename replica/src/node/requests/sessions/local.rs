@@ -44,7 +44,7 @@ use quorate_consensus::batch::{
 };
 use quorate_consensus::flow::{FlowWindow, RetryTimeout};
 use quorate_consensus::session::{EPOCH_IDLE_MS, SessionTable};
-use quorate_consensus::{Nanos, ReplyPayload};
+use quorate_consensus::{Nanos, ReplyPayload, Stamp};
 use std::collections::VecDeque;
 
 /// Time without progress before the first probe.
@@ -343,7 +343,7 @@ impl LocalSession {
         taken
     }
 
-    /// Returns the next submission as a complete batch with the timestamp in `at`, if that is
+    /// Returns the next submission as a complete batch with this `stamp`, if that is
     /// possible without a copy and worth a slot. `other_sources` is the number of other senders
     /// that might have shared the slot. Call [`LocalSession::on_sent`] once it has been sent.
     #[inline]
@@ -351,6 +351,7 @@ impl LocalSession {
         &mut self,
         other_sources: usize,
         at: Moment,
+        stamp: Stamp,
     ) -> Option<(Bytes, Taken)> {
         let next = self.submissions.get(self.sent)?;
         if next.len() < IN_PLACE_BYTES_MIN || self.delivery != Delivery::Trusted || !self.is_due() {
@@ -364,7 +365,7 @@ impl LocalSession {
 
         let header = self.header_of(next, at);
         let mut headers = [0; HEADROOM_BYTES];
-        headers[..BATCH_HEADER_BYTES].copy_from_slice(&at.stamp_ms.to_le_bytes());
+        headers[..BATCH_HEADER_BYTES].copy_from_slice(&stamp.to_bytes());
         headers[BATCH_HEADER_BYTES..].copy_from_slice(&header.to_bytes());
         let batch = self.submissions[self.sent].proposal.commands.prepend_headers(&headers)?;
         Some((batch, Taken { submissions: 1, commands: header.count }))

@@ -23,7 +23,7 @@ pub(crate) use attendance::Attendance;
 pub(crate) use expiry::{Expiry, Moment};
 pub(crate) use outcome::GroupOutcome;
 pub use proxy::GROUPS_MAX;
-pub(crate) use proxy::parse as parse_group;
+pub(crate) use proxy::{is_renewal, parse as parse_group};
 
 use crate::client::callers::Callers;
 use crate::client::outcome::{Failure, Reason};
@@ -35,9 +35,9 @@ use bytes::Bytes;
 use epoch::Epochs;
 use local::LocalSession;
 use proxy::SessionProxy;
-use quorate_consensus::batch::{GroupHeader, SessionCommand};
+use quorate_consensus::batch::GroupHeader;
 use quorate_consensus::session::SessionTable;
-use quorate_consensus::{Ballot, Nanos, NodeId};
+use quorate_consensus::{Ballot, Nanos, NodeId, Slot};
 use tokio::sync::watch;
 
 /// This many bytes of commands may be in flight, however small the log's window is.
@@ -101,7 +101,8 @@ impl Sessions {
                 self.local.has_room() && self.local.bytes() < self.bytes_max
             }
             Body::Proposal(_) => self.epochs.session().is_none_or(LocalSession::has_room),
-            _ => self.proxy.has_room(),
+            Body::Group { bytes, .. } => self.proxy.has_room_for(bytes),
+            _ => true,
         }
     }
 
@@ -243,6 +244,13 @@ impl Sessions {
         self.end_epoch(reason);
     }
 
+    /// The outcomes that follow are from `slot`.
+    #[inline]
+    pub(crate) fn on_slot(&mut self, slot: Slot) {
+        self.callers.slot = slot;
+        self.proxy.slot = slot;
+    }
+
     /// Replies to the commands that a restored checkpoint covers, from its session table.
     pub(crate) fn on_restored(&mut self, table: &SessionTable, now: Nanos) {
         self.local.on_restored(table, now, &mut self.callers);
@@ -320,18 +328,15 @@ impl Sessions {
             }
             GroupOutcome::NoSession(id) => match self.own(id) {
                 Some((session, callers)) => session.on_closed(callers),
-                None => self.proxy.on_no_session(id),
+                None => self.proxy.on_no_session(id, table),
             },
-            GroupOutcome::SessionCommand(SessionCommand::Open { session, .. }) => {
+            GroupOutcome::Opened(session) => {
                 if session == self.local.id() {
                     self.local.on_opened(at.now);
                 }
                 self.epochs.on_opened(session, leads, at.now);
-                self.proxy.on_session_command(session);
             }
-            GroupOutcome::SessionCommand(SessionCommand::Close { session }) => {
-                self.proxy.on_session_command(session);
-            }
+            GroupOutcome::SessionCommand(session) => self.proxy.on_session_command(session, table),
         }
     }
 }

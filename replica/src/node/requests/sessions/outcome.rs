@@ -2,7 +2,7 @@
 
 use crate::state::replicated_state::{AppliedCommands, Outcomes};
 use quorate_consensus::ReplyPayload;
-use quorate_consensus::batch::{GroupHeader, SessionCommand};
+use quorate_consensus::batch::GroupHeader;
 use quorate_consensus::session::SessionTable;
 
 /// What clients need to know about an applied value.
@@ -24,7 +24,8 @@ pub(crate) enum GroupOutcome {
     Deferred(GroupHeader, u64, Option<Box<SessionTable>>),
     Gap(GroupHeader, u64),
     NoSession(u64),
-    SessionCommand(SessionCommand),
+    Opened(u64),
+    SessionCommand(u64),
 }
 
 impl Outcomes for Vec<GroupOutcome> {
@@ -64,7 +65,11 @@ impl Outcomes for Vec<GroupOutcome> {
         self.push(GroupOutcome::NoSession(session));
     }
 
-    fn on_session_command(&mut self, command: SessionCommand) {
-        self.push(GroupOutcome::SessionCommand(command));
+    fn on_opened(&mut self, session: u64) {
+        self.push(GroupOutcome::Opened(session));
+    }
+
+    fn on_session_command(&mut self, session: u64) {
+        self.push(GroupOutcome::SessionCommand(session));
     }
 }

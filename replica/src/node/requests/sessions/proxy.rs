@@ -11,12 +11,13 @@ use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::Terms;
 use bytes::Bytes;
-use quorate_consensus::Nanos;
 use quorate_consensus::batch::{
-    CONTROL_SESSION, Group, GroupHeader, SessionCommand, groups_are_whole, take_group, take_item,
+    CONTROL_SESSION, Group, GroupHeader, OpenNamed, SessionCommand, groups_are_whole, take_group,
+    take_item,
 };
 use quorate_consensus::flow::FlowWindow;
 use quorate_consensus::session::SessionTable;
+use quorate_consensus::{Nanos, Slot};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of groups in flight; further ones wait in the request queue.
@@ -28,7 +29,7 @@ struct PendingGroup {
     header: GroupHeader,
     /// The group with its header.
     bytes: Bytes,
-    reply: ReplySender<GroupOutcome>,
+    reply: ReplySender<(Slot, GroupOutcome)>,
     terms: Terms,
     /// Whether the group has been sent, and may therefore take effect.
     sent: bool,
@@ -38,7 +39,7 @@ struct PendingGroup {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Key {
     session: u64,
-    /// First sequence number; 0 for commands that open or close the session.
+    /// First sequence number; 0 for commands that open, renew or close the session.
     first: u64,
     /// A local arrival counter, which identifies the group.
     arrival: u64,
@@ -58,6 +59,8 @@ pub(crate) struct SessionProxy {
     completed: usize,
     window: FlowWindow,
     arrivals: u64,
+    /// The slot whose outcomes are being delivered.
+    pub(super) slot: Slot,
 }
 
 /// Parses a client's submission: one whole group. Rejects groups that open a session on behalf of a
@@ -69,30 +72,44 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Group<'_>> {
     if !is_plain || !rest.is_empty() || !groups_are_whole(bytes) {
         return None;
     }
-    if group.header.session != CONTROL_SESSION {
-        return Some(group);
-    }
-    match session_command(&group)? {
-        SessionCommand::Open { owner, session, .. } if owner != 0 || session == 0 => None,
-        _ => Some(group),
-    }
+    (group.header.session != CONTROL_SESSION || subject(&group).is_some()).then_some(group)
 }
 
-fn session_command(group: &Group) -> Option<SessionCommand> {
-    let item = take_item(&mut &group.commands[..])?;
-    (group.header.count == 1).then(|| SessionCommand::decode(item))?
+/// The only command of a control group.
+fn control_item<'a>(group: &Group<'a>) -> Option<&'a [u8]> {
+    let is_control = group.header.session == CONTROL_SESSION && group.header.count == 1;
+    take_item(&mut { group.commands }).filter(|_| is_control)
+}
+
+/// The session that a control group is about, if a client may send that group.
+fn subject(group: &Group) -> Option<u64> {
+    let item = control_item(group)?;
+    let session = match SessionCommand::decode(item) {
+        Some(SessionCommand::Open { owner: 1.., .. }) => return None,
+        Some(command) => command.session(),
+        None => OpenNamed::decode(item)?.session,
+    };
+    (session != CONTROL_SESSION).then_some(session)
+}
+
+/// Whether a group only renews a session. It then overtakes all commands, so that an overloaded
+/// replica does not let a live client's session expire.
+pub(crate) fn is_renewal(mut bytes: &[u8]) -> bool {
+    let command = take_group(&mut bytes).and_then(|it| SessionCommand::decode(control_item(&it)?));
+    matches!(command, Some(SessionCommand::Renew { .. }))
+}
+
+/// The outcome of a group whose session is not open.
+fn closed(session: u64, table: &SessionTable) -> GroupOutcome {
+    table.ended(session).map_or(GroupOutcome::NoSession, GroupOutcome::Ended)
 }
 
 impl Key {
     fn of(group: &Group, arrival: u64) -> Self {
         let header = &group.header;
-        match session_command(group) {
-            Some(SessionCommand::Open { session, .. } | SessionCommand::Close { session })
-                if header.session == CONTROL_SESSION =>
-            {
-                Self { session, first: 0, arrival }
-            }
-            _ => Self { session: header.session, first: header.first_sequence.max(1), arrival },
+        match subject(group) {
+            Some(session) => Self { session, first: 0, arrival },
+            None => Self { session: header.session, first: header.first_sequence.max(1), arrival },
         }
     }
 }
@@ -107,6 +124,7 @@ impl SessionProxy {
             completed: 0,
             window: command_window(request_timeout),
             arrivals: 0,
+            slot: Slot::ZERO,
         }
     }
 
@@ -127,6 +145,11 @@ impl SessionProxy {
         self.pending.len() < GROUPS_MAX && self.bytes < self.window.limit()
     }
 
+    /// Whether the group in `bytes` fits.
+    pub(crate) fn has_room_for(&self, bytes: &[u8]) -> bool {
+        self.has_room() || self.pending.len() < 2 * GROUPS_MAX && is_renewal(bytes)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
@@ -141,7 +164,7 @@ impl SessionProxy {
         &mut self,
         group: &Group,
         bytes: Bytes,
-        reply: ReplySender<GroupOutcome>,
+        reply: ReplySender<(Slot, GroupOutcome)>,
         terms: Terms,
         now: Nanos,
     ) {
@@ -151,7 +174,11 @@ impl SessionProxy {
         self.arrivals += 1;
         self.bytes += window_bytes(group.header.count, bytes.len());
         self.keys.insert(Key::of(group, self.arrivals), ());
-        self.due.push_back(self.arrivals);
+        if is_renewal(&bytes) {
+            self.due.push_front(self.arrivals);
+        } else {
+            self.due.push_back(self.arrivals);
+        }
         let header = group.header;
         let pending = PendingGroup { header, bytes, reply, terms, sent: false };
         self.pending.insert(self.arrivals, pending);
@@ -262,19 +289,36 @@ impl SessionProxy {
     }
 
     /// A group was rejected, since its session is not open.
-    pub(crate) fn on_no_session(&mut self, session: u64) {
+    pub(crate) fn on_no_session(&mut self, session: u64, table: &SessionTable) {
         while let Some((key, _)) = self.first_from(session, 1) {
-            self.complete(key, Ok(GroupOutcome::NoSession));
+            self.complete(key, Ok(closed(session, table)));
         }
     }
 
-    /// A session was opened or closed.
-    pub(crate) fn on_session_command(&mut self, session: u64) {
+    /// A session was opened, renewed or closed. Every command about it is answered with its state,
+    /// from which the client can tell whether to send that command again.
+    pub(crate) fn on_session_command(&mut self, session: u64, table: &SessionTable) {
         while let Some((key, _)) = self.first_from(session, 0)
             && key.first == 0
         {
-            self.complete(key, Ok(GroupOutcome::Applied(Bytes::new())));
+            let outcome = match (table.info(session), table.next_sequence(session)) {
+                (Some(info), _) => {
+                    Ok(GroupOutcome::Applied(info.id().to_le_bytes().to_vec().into()))
+                }
+                (None, Some(_)) => Ok(GroupOutcome::Applied(Bytes::new())),
+                (None, None) if self.is_too_new(key, table) => {
+                    Err(Failure::Rejected(Reason::ProtocolTooOld))
+                }
+                (None, None) => Ok(closed(session, table)),
+            };
+            self.complete(key, outcome);
         }
+    }
+
+    /// Whether the group opens a named session, which the protocol does not have yet.
+    fn is_too_new(&self, key: Key, table: &SessionTable) -> bool {
+        let group = self.pending.get(&key.arrival).and_then(|it| take_group(&mut &it.bytes[..]));
+        !table.is_extended() && group.and_then(|it| OpenNamed::decode(control_item(&it)?)).is_some()
     }
 
     /// The first pending group of `session` at or after sequence number `first`, and the sequence
@@ -293,7 +337,7 @@ impl SessionProxy {
             let bytes = window_bytes(group.header.count, group.bytes.len());
             self.bytes -= bytes;
             self.completed += if outcome.is_ok() { bytes } else { 0 };
-            let _ = group.reply.send(outcome);
+            let _ = group.reply.send(outcome.map(|outcome| (self.slot, outcome)));
         }
     }
 
@@ -337,7 +381,6 @@ mod tests {
     use super::*;
     use crate::node::requests::sessions::fixtures::{expiry, items};
     use bytes::{BufMut, BytesMut};
-    use quorate_consensus::Slot;
     use quorate_consensus::session::Admission;
     use tokio::sync::oneshot;
 
@@ -351,7 +394,7 @@ mod tests {
         (parse(bytes.to_vec().leak()).unwrap(), bytes)
     }
 
-    type Receiver = oneshot::Receiver<Result<GroupOutcome, Failure>>;
+    type Receiver = oneshot::Receiver<Result<(Slot, GroupOutcome), Failure>>;
 
     fn submit(
         proxy: &mut SessionProxy,
@@ -400,7 +443,7 @@ mod tests {
         let mut unsent = submit(&mut proxy, 9, 1, &["c"], 0);
         proxy.on_restored(&table);
 
-        let outcome = covered.try_recv().unwrap().unwrap();
+        let outcome = covered.try_recv().unwrap().unwrap().1;
         assert_eq!(outcome, GroupOutcome::Applied(Bytes::from_static(b"done")));
         let unknown = closed.try_recv().unwrap().unwrap_err();
         assert_eq!(unknown, Failure::Unknown(Reason::SessionClosed));
@@ -414,17 +457,17 @@ mod tests {
         let mut table = SessionTable::new();
         table.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 });
         apply(&mut table, 7, 1, &["a", "b"]);
-        let applied = |texts| Ok(GroupOutcome::Applied(items(texts)));
+        let applied = |texts| GroupOutcome::Applied(items(texts));
 
         let mut long = submit(&mut proxy, 7, 1, &["a", "b", "c"], 0);
         proxy.on_restored(&table);
-        assert_eq!(long.try_recv().unwrap(), applied(&["a", "b"]));
+        assert_eq!(long.try_recv().unwrap().unwrap().1, applied(&["a", "b"]));
 
         let mut long = submit(&mut proxy, 7, 1, &["a", "b", "c"], 0);
         let mut short = submit(&mut proxy, 7, 1, &["a"], 0);
         proxy.on_deferred(&group(7, 1, &["a", "b", "c"]).0.header, 3, &table);
-        assert_eq!(long.try_recv().unwrap(), applied(&["a", "b"]));
-        assert_eq!(short.try_recv().unwrap(), applied(&["a"]));
+        assert_eq!(long.try_recv().unwrap().unwrap().1, applied(&["a", "b"]));
+        assert_eq!(short.try_recv().unwrap().unwrap().1, applied(&["a"]));
     }
 
     #[test]
@@ -438,12 +481,12 @@ mod tests {
 
         apply(&mut table, 7, 1, &["a", "b"]);
         proxy.on_applied(7, &table);
-        assert_eq!(one.try_recv().unwrap().unwrap(), GroupOutcome::Applied(items(&["a", "b"])));
+        assert_eq!(one.try_recv().unwrap().unwrap().1, GroupOutcome::Applied(items(&["a", "b"])));
         assert!(two.try_recv().is_err());
 
         let mut again = submit(&mut proxy, 7, 1, &["x", "y"], 0);
         proxy.on_applied(7, &table);
-        assert_eq!(again.try_recv().unwrap().unwrap(), GroupOutcome::Applied(items(&["a", "b"])));
+        assert_eq!(again.try_recv().unwrap().unwrap().1, GroupOutcome::Applied(items(&["a", "b"])));
         assert_eq!(proxy.pending.len(), 1);
         assert_eq!(proxy.next_due().unwrap().1, 1, "a completed group is not sent");
     }
@@ -456,17 +499,17 @@ mod tests {
         proxy.on_applied(7, &table);
         assert!(early.try_recv().is_err());
         proxy.on_gap(&group(7, 5, &["e"]).0.header, 1);
-        assert_eq!(early.try_recv().unwrap().unwrap(), GroupOutcome::Gap { expected: 1 });
+        assert_eq!(early.try_recv().unwrap().unwrap().1, GroupOutcome::Gap { expected: 1 });
 
         let mut lost = submit(&mut proxy, 8, 5, &["e"], 0);
         let open = SessionCommand::Open { session: 8, owner: 0, idle_ms: 5 }.to_group();
         let (reply, mut opened) = oneshot::channel();
         proxy.submit(&parse(&open).unwrap(), open.clone(), reply, Terms::new(Nanos(0)), Nanos(0));
-        proxy.on_no_session(8);
-        assert_eq!(lost.try_recv().unwrap().unwrap(), GroupOutcome::NoSession);
+        proxy.on_no_session(8, &table);
+        assert_eq!(lost.try_recv().unwrap().unwrap().1, GroupOutcome::NoSession);
         assert!(opened.try_recv().is_err());
-        proxy.on_session_command(8);
-        assert_eq!(opened.try_recv().unwrap().unwrap(), GroupOutcome::Applied(Bytes::new()));
+        proxy.on_session_command(8, &self::table(8));
+        assert_eq!(opened.try_recv().unwrap().unwrap().1, GroupOutcome::Applied(Bytes::new()));
         assert!(proxy.pending.is_empty() && proxy.keys.is_empty() && proxy.bytes == 0);
     }
 

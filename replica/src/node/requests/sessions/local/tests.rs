@@ -76,16 +76,23 @@ fn large_submission_becomes_a_batch_in_its_own_buffer() {
     copied.put([&7u64.to_le_bytes()]);
     let taken = session.take_due(&mut copied, 1, at(7));
     let copied = copied.take();
-    let (batch, in_place) = session.take_in_place(0, at(7)).unwrap();
+    let (batch, in_place) =
+        session.take_in_place(0, at(7), Stamp { ms: 7, fraction_ns: None }).unwrap();
     assert!(batch == copied && in_place == taken);
     assert_eq!(batch.as_ptr_range().end, end);
 
     // A proposed value never changes.
     session.on_sent(in_place, at(7));
     session.resend(Nanos(0));
-    assert!(session.take_in_place(0, at(8)).is_none() && batch == copied);
+    assert!(
+        session.take_in_place(0, at(8), Stamp { ms: 8, fraction_ns: None }).is_none()
+            && batch == copied
+    );
     drop(batch);
-    assert_eq!(session.take_in_place(0, at(8)).unwrap().0[..8], 8u64.to_le_bytes());
+    assert_eq!(
+        session.take_in_place(0, at(8), Stamp { ms: 8, fraction_ns: None }).unwrap().0[..8],
+        8u64.to_le_bytes()
+    );
 }
 
 // Rule S7.

@@ -1,15 +1,20 @@
-//! A [`Client`](super::client::Client)'s options, and the requests that it passes to its thread.
+//! A [`Client`](super::client::Client)'s options.
 
-use super::application::Identify;
-use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
-use quorate_consensus::batch::put_item;
-use quorate_replica::{Consistency, Failure, Pending, Responder};
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
 
-/// Maximum number of outstanding requests. Further ones are rejected as busy.
-pub(super) const REQUESTS_MAX: usize = 32_768;
+/// The replica that a [`Client`](crate::Client) wants to be connected to. It moves there whenever it
+/// can, even while requests are in flight.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum Prefer {
+    /// The leader, which answers commands and linearizable queries soonest.
+    #[default]
+    Leader,
+    /// One of [`ClientOptions::addresses`], for example to keep readers and subscribers on a
+    /// learner. The client only uses other replicas while none of those can serve it.
+    Given,
+}
 
 /// The transport that a [`Client`](crate::Client) prefers.
 ///
@@ -39,6 +44,8 @@ pub struct ClientOptions {
     /// The client addresses ([`crate::Builder::clients`]) of some or all replicas. The client also
     /// discovers the addresses that members publish.
     pub addresses: Vec<String>,
+    /// Which replica to use. The default is the leader.
+    pub prefer: Prefer,
     /// The ID of the only cluster to talk to ([`crate::status::Status::cluster`]). By default this
     /// is the first cluster that the client reaches. A restore or a recovery creates a new ID,
     /// because acknowledged writes may be missing, so create a new client afterwards.
@@ -55,7 +62,8 @@ pub struct ClientOptions {
     pub timeout: Duration,
     /// How long a replica may stay silent while it owes a reply, before the client fails over to
     /// the next one. The default is 1.5 s. The timeout doubles with each such failover, until a
-    /// reply arrives in time.
+    /// reply arrives in time. The client leaves sooner if another replica reports a new leader, or
+    /// if a [`Session`](crate::Session) would otherwise expire.
     pub response_timeout: Duration,
     /// How long a session may go without a command before the cluster closes it. The client then
     /// opens a new one automatically. A command that is retried after its session was closed has an
@@ -88,6 +96,7 @@ impl ClientOptions {
     pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             addresses: addresses.into_iter().map(Into::into).collect(),
+            prefer: Prefer::Leader,
             cluster: None,
             application_name: None,
             shard: None,
@@ -103,47 +112,6 @@ impl ClientOptions {
             #[cfg(feature = "tls")]
             tls: None,
         }
-    }
-}
-
-/// A request that a caller passes to the client's thread.
-#[derive(Debug)]
-pub struct Request {
-    /// The command or query, prefixed with its length.
-    pub(super) item: Bytes,
-    /// The query's consistency, or `None` for a command.
-    pub(super) query: Option<Consistency>,
-    pub(super) deadline: Nanos,
-    /// This request's share of the client's limit on outstanding bytes.
-    pub(super) share: Option<OwnedSemaphorePermit>,
-    /// The application that the request is encoded for, if the caller knows it.
-    pub(super) application: Option<Identify>,
-    reply: Responder,
-}
-
-impl Request {
-    /// Creates a request and the future for its outcome. The request is a query if `query` is set,
-    /// and a command otherwise.
-    #[must_use]
-    pub fn new(content: &[u8], query: Option<Consistency>, deadline: Nanos) -> (Self, Pending) {
-        let mut item = BytesMut::with_capacity(content.len() + 5);
-        put_item(&mut item, content);
-        let (reply, pending) = Responder::channel();
-        (
-            Self { item: item.freeze(), query, deadline, share: None, application: None, reply },
-            pending,
-        )
-    }
-
-    pub(super) fn is_abandoned(&self) -> bool {
-        self.reply.is_closed()
-    }
-
-    /// Completes the request with a length-prefixed reply or a failure.
-    pub(super) fn end(self, outcome: Result<Bytes, Failure>) {
-        // Release the permit first, because the caller may send its next request immediately.
-        drop(self.share);
-        self.reply.send(outcome);
     }
 }
 

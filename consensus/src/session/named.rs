@@ -1,0 +1,361 @@
+//! Named sessions, which the state machine can see (rules S19 to S22).
+//!
+//! They are rows of the same table as all other sessions. A name adds three things: the session
+//! never skips a command, it ends an earlier session of the same name, and it has a time to live.
+//!
+//! # Why the time to live has its own clock
+//!
+//! Replicated time also passes while nothing can commit, when no client can renew its session. The
+//! leader therefore commits a timestamp several times per time to live, and a longer step between
+//! two timestamps does not count in full. A slow cluster still ends a dead client's session, only
+//! later. After an election or a real outage clients also have to find a replica again, so every
+//! session then starts over.
+
+use super::{Session, SessionTable};
+use crate::Slot;
+use crate::batch::OpenNamed;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::fmt;
+use core::time::Duration;
+
+/// The maximum number of named sessions. None is ever evicted, so further ones are refused.
+pub const NAMED_SESSIONS_MAX: usize = 65_536;
+/// The maximum length of the name that a client gives its session.
+pub const NAME_BYTES_MAX: usize = 256;
+/// The shortest time to live that a client may ask for.
+pub const TTL_MIN: Duration = Duration::from_millis(50);
+
+/// The leader commits this many timestamps within the shortest time to live.
+const TICKS_PER_TTL: u64 = 8;
+const TICK_MS_MIN: u64 = 5;
+const TICK_MS_MAX: u64 = 250;
+/// A longer step between two timestamps is an outage.
+const OUTAGE_MS: u64 = 1_000;
+/// The time that clients get to reconnect after an outage, in addition to their time to live. It
+/// covers one replica that accepts the connection and stays silent, and one that is frozen.
+const RECONNECT_MS: u64 = 3_000;
+/// Further sessions expire in the next slot, so that their callbacks cannot block a replica.
+const EXPIRIES_PER_SLOT: usize = 1_000;
+
+/// A named session, as the state machine sees it. Clones are cheap.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SessionInfo(Arc<Identity>);
+
+#[derive(PartialEq, Eq, Debug)]
+struct Identity {
+    id: u64,
+    name: Arc<str>,
+    principal: Option<Box<str>>,
+}
+
+impl SessionInfo {
+    /// Makes up a session, for a unit test.
+    #[must_use]
+    pub fn new(id: u64, name: &str, principal: Option<&str>) -> Self {
+        Self(Arc::new(Identity { id, name: name.into(), principal: principal.map(Box::from) }))
+    }
+
+    /// A number that is higher than that of every earlier session, so it can serve as a fencing
+    /// token. It follows replicated time, and therefore also grows across a restore.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    /// The name that the client has chosen. Any client can choose any name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.0.name
+    }
+
+    /// Who has opened the session, according to its verified TLS certificate: the common name, or
+    /// else the first DNS name or URI. `None` if the client had no certificate.
+    #[must_use]
+    pub fn principal(&self) -> Option<&str> {
+        self.0.principal.as_deref()
+    }
+}
+
+/// Why a named session has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub enum Ended {
+    /// Its client has closed it, on request or because one of its commands failed.
+    Closed = 1,
+    /// It was not renewed within its time to live.
+    Expired = 2,
+    /// Another session of the same name was opened.
+    Fenced = 3,
+    /// The state machine has ended it.
+    Revoked = 4,
+    /// The state has moved to a new cluster, through a restore or a recovery.
+    NewCluster = 5,
+    /// It was never opened, because the cluster had too many named sessions.
+    TooMany = 6,
+}
+
+impl Ended {
+    /// The inverse of `as u8`.
+    #[must_use]
+    pub fn from_code(code: u8) -> Option<Self> {
+        use Ended::{Closed, Expired, Fenced, NewCluster, Revoked, TooMany};
+        [Closed, Expired, Fenced, Revoked, NewCluster, TooMany]
+            .into_iter()
+            .find(|it| *it as u8 == code)
+    }
+}
+
+impl fmt::Display for Ended {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Closed => f.write_str("it was closed, or one of its commands failed"),
+            Self::Expired => f.write_str("it was not renewed within its time to live"),
+            Self::Fenced => f.write_str("another session of the same name was opened"),
+            Self::Revoked => f.write_str("the state machine ended it or refused a command"),
+            Self::NewCluster => f.write_str("the cluster was restored or recovered"),
+            Self::TooMany => {
+                write!(f, "the cluster has its limit of {NAMED_SESSIONS_MAX} sessions")
+            }
+        }
+    }
+}
+
+/// What the state machine has to be told.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SessionChange {
+    /// The session was opened.
+    Opened(SessionInfo),
+    /// The session has ended.
+    Ended(SessionInfo, Ended),
+}
+
+/// What a name adds to an open session.
+#[derive(Clone, Debug)]
+pub(super) struct Named {
+    pub(super) info: SessionInfo,
+    pub(super) ttl_ms: u64,
+    /// By [`Names::clock_ms`].
+    pub(super) deadline_ms: u64,
+    /// See [`OpenNamed::after`].
+    pub(super) after: Slot,
+    /// Whether the state machine has opened it. Such a session has no client and no commands.
+    pub(super) is_held: bool,
+}
+
+/// The clock of the named sessions, and indexes into the table.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Names {
+    pub(super) clock_ms: u64,
+    pub(super) last_id: u64,
+    by_name: BTreeMap<Arc<str>, u64>,
+    by_deadline: BTreeSet<(u64, u64)>,
+    by_ttl: BTreeSet<(u64, u64)>,
+    /// Empty between two slots.
+    changes: VecDeque<SessionChange>,
+}
+
+impl Names {
+    pub(super) fn insert(&mut self, number: u64, named: &Named) {
+        self.by_name.insert(Arc::clone(&named.info.0.name), number);
+        self.by_deadline.insert((named.deadline_ms, number));
+        self.by_ttl.insert((named.ttl_ms, number));
+    }
+
+    fn remove(&mut self, number: u64, named: &Named) {
+        self.by_name.remove(named.info.name());
+        self.by_deadline.remove(&(named.deadline_ms, number));
+        self.by_ttl.remove(&(named.ttl_ms, number));
+    }
+
+    pub(super) fn on_ended(&mut self, number: u64, named: Named, why: Ended) {
+        self.remove(number, &named);
+        self.changes.push_back(SessionChange::Ended(named.info, why));
+    }
+
+    /// Gives the session its time to live from now on, plus `extra_ms`.
+    pub(super) fn renew(&mut self, number: u64, named: &mut Named, extra_ms: u64) {
+        let deadline_ms = self.clock_ms.saturating_add(named.ttl_ms).saturating_add(extra_ms);
+        if deadline_ms != named.deadline_ms {
+            self.by_deadline.remove(&(named.deadline_ms, number));
+            self.by_deadline.insert((deadline_ms, number));
+            named.deadline_ms = deadline_ms;
+        }
+    }
+
+    /// The interval of the leader's timestamps. `None` without named sessions.
+    #[inline]
+    fn tick_ms(&self) -> Option<u64> {
+        let (shortest_ms, _) = self.by_ttl.first()?;
+        Some((shortest_ms / TICKS_PER_TTL).clamp(TICK_MS_MIN, TICK_MS_MAX))
+    }
+}
+
+impl SessionTable {
+    /// The open named session that `number` refers to.
+    #[inline]
+    #[must_use]
+    pub fn info(&self, number: u64) -> Option<&SessionInfo> {
+        if self.names.by_name.is_empty() {
+            return None;
+        }
+        Some(&self.get(number)?.named.as_ref()?.info)
+    }
+
+    /// Why the named session `number` has ended, for as long as the table remembers it.
+    #[must_use]
+    pub fn ended(&self, number: u64) -> Option<Ended> {
+        self.sessions.get(&number)?.ended
+    }
+
+    /// Whether [`SessionTable::next_change`] or [`SessionTable::expire_named`] may have work.
+    #[inline]
+    #[must_use]
+    pub fn has_named(&self) -> bool {
+        !self.names.by_name.is_empty() || !self.names.changes.is_empty()
+    }
+
+    /// Takes the oldest change that the state machine has not been told of.
+    pub fn next_change(&mut self) -> Option<SessionChange> {
+        self.names.changes.pop_front()
+    }
+
+    /// When the named sessions need their next timestamp (rule S21).
+    #[inline]
+    #[must_use]
+    pub fn next_tick_ms(&self) -> Option<u64> {
+        let (deadline_ms, _) = self.names.by_deadline.first()?;
+        let left_ms = deadline_ms.saturating_sub(self.names.clock_ms);
+        Some(self.now_ms + left_ms.clamp(1, self.names.tick_ms()?))
+    }
+
+    /// Opens a client's session, and ends an earlier one of the same name (rule S19).
+    pub fn open_named(&mut self, slot: Slot, open: &OpenNamed<'_>) {
+        if open.session == 0 || self.sessions.contains_key(&open.session) {
+            return self.renew(slot, open.session, 0);
+        }
+        let earlier = self.named(open.name).map(|(number, named)| (number, named.after));
+        let refusal = match earlier {
+            // This is a late copy from a process that has been replaced.
+            Some((_, after)) if after > open.after => Some(Ended::Fenced),
+            Some((number, _)) => {
+                self.close(number, Ended::Fenced);
+                None
+            }
+            None => self.is_full_of_names().then_some(Ended::TooMany),
+        };
+        self.sessions.insert(open.session, Session::new(slot, self.now_ms, 0, 0));
+        match refusal {
+            None => self.name(open, false),
+            Some(why) => self.refuse(open.session, why),
+        }
+    }
+
+    /// Renews the session `name` and sets its time to live, or opens one without a client (rule
+    /// S22).
+    pub fn hold(&mut self, slot: Slot, name: &str, ttl_ms: u64) {
+        if let Some((number, _)) = self.named(name)
+            && let Some(named) = self.sessions.get_mut(&number).and_then(|it| it.named.as_mut())
+        {
+            self.names.remove(number, named);
+            named.ttl_ms = ttl_ms;
+            named.deadline_ms = self.names.clock_ms.saturating_add(ttl_ms);
+            return self.names.insert(number, named);
+        }
+        if self.is_full_of_names() {
+            let info = SessionInfo::new(self.next_id(), name, None);
+            return self.names.changes.push_back(SessionChange::Ended(info, Ended::TooMany));
+        }
+
+        // Clients and replicas choose odd numbers.
+        let mut numbers = (self.names.last_id + 1..).map(|id| id << 1);
+        let Some(session) = numbers.find(|it| !self.sessions.contains_key(it)) else { return };
+        self.sessions.insert(session, Session::new(slot, self.now_ms, 0, 0));
+        self.name(&OpenNamed { session, ttl_ms, after: Slot::ZERO, name, principal: None }, true);
+    }
+
+    /// Ends the session `name`, if there is one (rule S22).
+    pub fn revoke(&mut self, name: &str) {
+        if let Some((number, _)) = self.named(name) {
+            self.close(number, Ended::Revoked);
+        }
+    }
+
+    /// Whether [`SessionTable::expire_named`] would end a session.
+    #[must_use]
+    pub fn has_expired(&self) -> bool {
+        self.names.by_deadline.first().is_some_and(|(at_ms, _)| *at_ms <= self.names.clock_ms)
+    }
+
+    /// Ends the sessions whose time to live has run out (rule S21).
+    pub fn expire_named(&mut self) {
+        let due = self.names.by_deadline.range(..=(self.names.clock_ms, u64::MAX));
+        let due: Vec<u64> = due.take(EXPIRIES_PER_SLOT).map(|(_, number)| *number).collect();
+        due.into_iter().for_each(|number| self.close(number, Ended::Expired));
+    }
+
+    /// Ends the sessions of the previous cluster's clients, which refuse to talk to this one.
+    pub fn enter_new_cluster(&mut self) {
+        let has_client = |session: &Session| session.named.as_ref().is_some_and(|it| !it.is_held);
+        self.close_where(has_client, Ended::NewCluster);
+    }
+
+    /// Advances the clock of the named sessions by one step of replicated time.
+    #[inline]
+    pub(super) fn advance_names(&mut self, step_ms: u64) {
+        let Some(tick_ms) = self.names.tick_ms() else { return };
+        self.names.clock_ms += step_ms.min(2 * tick_ms);
+        if step_ms > OUTAGE_MS {
+            self.on_outage();
+        }
+    }
+
+    #[cold]
+    pub(super) fn on_outage(&mut self) {
+        for (number, session) in &mut self.sessions {
+            if let Some(named) = &mut session.named {
+                self.names.renew(*number, named, RECONNECT_MS);
+            }
+        }
+    }
+
+    fn named(&self, name: &str) -> Option<(u64, &Named)> {
+        let number = *self.names.by_name.get(name)?;
+        Some((number, self.sessions.get(&number)?.named.as_deref()?))
+    }
+
+    fn is_full_of_names(&self) -> bool {
+        self.names.by_name.len() >= NAMED_SESSIONS_MAX
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.names.last_id = (self.names.last_id + 1).max(self.now_ms.saturating_mul(1_000));
+        self.names.last_id
+    }
+
+    /// Gives a new row its name.
+    fn name(&mut self, open: &OpenNamed<'_>, is_held: bool) {
+        let info = SessionInfo::new(self.next_id(), open.name, open.principal);
+        let deadline_ms = self.names.clock_ms.saturating_add(open.ttl_ms);
+        let named = Named { info, ttl_ms: open.ttl_ms, deadline_ms, after: open.after, is_held };
+        self.names.insert(open.session, &named);
+        self.names.changes.push_back(SessionChange::Opened(named.info.clone()));
+        if let Some(session) = self.sessions.get_mut(&open.session) {
+            session.named = Some(Box::new(named));
+        }
+    }
+
+    /// Closes a new row, which only remains to tell its client why.
+    fn refuse(&mut self, number: u64, why: Ended) {
+        if let Some(session) = self.sessions.get_mut(&number) {
+            session.ended = Some(why);
+        }
+        self.close(number, why);
+    }
+}
+
+#[cfg(test)]
+mod tests;

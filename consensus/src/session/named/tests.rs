@@ -1,0 +1,127 @@
+use super::*;
+use crate::batch::{GroupHeader, SessionCommand};
+use crate::session::Admission;
+use bytes::BytesMut;
+
+const START_MS: u64 = 1_000_000;
+const TTL_MS: u64 = 800;
+
+fn open(table: &mut SessionTable, session: u64, after: u64) {
+    let principal = Some("host");
+    let open = OpenNamed { session, ttl_ms: TTL_MS, after: Slot(after), name: "a", principal };
+    table.open_named(Slot(after + 1), &open);
+}
+
+fn opened() -> SessionTable {
+    let mut table = SessionTable::new();
+    table.extend();
+    table.advance(START_MS);
+    open(&mut table, 7, 5);
+    assert!(matches!(table.next_change(), Some(SessionChange::Opened(_))));
+    table
+}
+
+/// Commits each timestamp `delay_ms` late. Returns when session 7 ends.
+fn expiry_ms(table: &mut SessionTable, delay_ms: u64) -> u64 {
+    while let Some(due_ms) = table.next_tick_ms() {
+        table.advance(due_ms + delay_ms);
+        table.expire_named();
+    }
+    assert_eq!(table.ended(7), Some(Ended::Expired));
+    table.now_ms - START_MS
+}
+
+// Rule S19.
+#[test]
+fn name_fences_earlier_session() {
+    let mut table = opened();
+    let first = table.info(7).unwrap().clone();
+    open(&mut table, 9, 6);
+    assert_eq!(table.next_change(), Some(SessionChange::Ended(first.clone(), Ended::Fenced)));
+    assert!(table.info(9).unwrap().id() > first.id());
+    assert_eq!(table.admit(Slot(9), &GroupHeader::new(7, 1, 1, 0)), Admission::NoSession);
+}
+
+// Rule S19.
+#[test]
+fn late_open_does_not_fence() {
+    let mut table = opened();
+    open(&mut table, 9, 4);
+    assert_eq!((table.next_change(), table.ended(9)), (None, Some(Ended::Fenced)));
+    assert!(table.info(7).is_some());
+}
+
+// Rule S20.
+#[test]
+fn named_session_never_skips() {
+    let skipping = GroupHeader { acknowledged_below: 3, ..GroupHeader::new(7, 3, 1, 0) };
+    assert_eq!(opened().admit(Slot(9), &skipping), Admission::Gap { expected: 1 });
+}
+
+// Rule S21.
+#[test]
+fn silent_session_expires_on_time() {
+    assert_eq!(expiry_ms(&mut opened(), 0), TTL_MS);
+}
+
+#[test]
+fn renewal_postpones_expiry() {
+    let mut table = opened();
+    table.advance(START_MS + 100);
+    table.control(Slot(8), SessionCommand::Renew { session: 7, acknowledged_below: 0 });
+    assert_eq!(expiry_ms(&mut table, 0), 100 + TTL_MS);
+}
+
+// Rule S21.
+#[test]
+fn outage_restarts_the_ttl() {
+    let mut table = opened();
+    table.advance(START_MS + 60_000);
+    assert_eq!(expiry_ms(&mut table, 0), 60_000 + RECONNECT_MS + TTL_MS);
+
+    let mut table = opened();
+    table.end_epoch();
+    assert_eq!(expiry_ms(&mut table, 0), RECONNECT_MS + TTL_MS);
+}
+
+#[test]
+fn slow_cluster_still_expires() {
+    assert_eq!(expiry_ms(&mut opened(), 700), 4 * 800);
+}
+
+// Rule S22.
+#[test]
+fn held_session_takes_no_commands() {
+    let mut table = opened();
+    table.hold(Slot(8), "lease", 100);
+    let (number, _) = table.named("lease").unwrap();
+    assert_eq!(table.admit(Slot(9), &GroupHeader::new(number, 1, 1, 0)), Admission::NoSession);
+    table.control(Slot(9), SessionCommand::Close { session: number });
+    table.enter_new_cluster();
+    assert!(table.named("lease").is_some() && table.named("a").is_none());
+}
+
+#[test]
+fn names_are_bounded() {
+    let mut table = SessionTable::new();
+    (0..NAMED_SESSIONS_MAX).for_each(|it| table.hold(Slot(1), &alloc::format!("{it}"), 100));
+    open(&mut table, 7, 5);
+    assert_eq!((table.ended(7), table.len()), (Some(Ended::TooMany), NAMED_SESSIONS_MAX));
+}
+
+#[test]
+fn names_survive_a_checkpoint() {
+    let mut before = opened();
+    open(&mut before, 9, 4);
+    before.advance(START_MS + 100);
+
+    let mut after = SessionTable::restored(before.times());
+    after.restore_extension(before.extension().unwrap());
+    let (mut last, mut out) = (0, BytesMut::new());
+    while let Some(number) = before.put_next(last, &mut out) {
+        after.take_next(out.split().freeze()).unwrap();
+        last = number;
+    }
+    assert_eq!((after.info(7), after.ended(9)), (before.info(7), Some(Ended::Fenced)));
+    assert_eq!(expiry_ms(&mut after, 0), TTL_MS);
+}

@@ -1,0 +1,181 @@
+//! [`Queue`], through which callers reach their client's state.
+//!
+//! As with a `Handle`, the newest batch is *open*: a request with the same terms is written behind
+//! it and joins it. There is no timer, so a lone request never waits, and batches grow with the load.
+
+use super::batch::{Batch, Quota, Terms};
+use super::feeds::FeedRequest;
+use super::named::NamedRequest;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use quorate_consensus::Slot;
+use quorate_replica::{Consistency, Failure, Pending, Reason, Responder};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker};
+
+/// How many of the newest requests are searched for an open batch. Callers often alternate between
+/// a few kinds, such as commands and queries.
+const OPEN_BATCHES_MAX: usize = 4;
+
+/// Where a batch goes.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) enum Lane {
+    Commands,
+    /// The commands of the named session with this key.
+    Session(u64),
+    Queries(Consistency),
+}
+
+#[derive(Debug)]
+pub(super) enum Request {
+    Batch(Lane, Batch),
+    Named(u64, NamedRequest),
+    Feed(u64, FeedRequest),
+    Close,
+}
+
+/// What a client's callers share with its state.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    inner: Mutex<Inner>,
+    on_closed: Condvar,
+    /// The last key of a named session or a feed.
+    last_key: AtomicU64,
+    applied_slot: AtomicU64,
+    /// See [`super::Client::transport`].
+    pub(super) transport: Mutex<Option<&'static str>>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    requests: Vec<Request>,
+    waker: Option<Waker>,
+    is_closing: bool,
+    closers: Vec<Responder<()>>,
+    /// The result of closing, once no command is outstanding.
+    closed: Option<Result<(), Failure>>,
+}
+
+impl Queue {
+    pub(super) fn new_key(&self) -> u64 {
+        self.last_key.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub(super) fn applied_slot(&self) -> Slot {
+        Slot(self.applied_slot.load(Ordering::Acquire))
+    }
+
+    pub(super) fn on_slot(&self, slot: Slot) {
+        self.applied_slot.fetch_max(slot.0, Ordering::Release);
+    }
+
+    /// Adds a command or a query to an open batch, or starts one.
+    #[inline]
+    pub(super) fn add(
+        &self,
+        lane: Lane,
+        terms: Terms,
+        quota: &Arc<Quota>,
+        content: Option<&[u8]>,
+    ) -> Pending {
+        let mut inner = self.inner.lock();
+        if let Some(open) = content.and_then(|content| inner.open_batch(lane, &terms, content)) {
+            return open.add(content);
+        }
+        drop(inner);
+
+        // A large request is copied without the lock.
+        let mut batch = Batch::new(terms, quota, content.map_or(0, |it| it.len() + 256));
+        let pending = batch.add(content);
+        self.push(Request::Batch(lane, batch));
+        pending
+    }
+
+    /// Queues a request, or refuses it if the client is closed.
+    pub(super) fn push(&self, request: Request) {
+        let inner = self.inner.lock();
+        if !inner.is_closing {
+            return enqueue(inner, request);
+        }
+        drop(inner);
+        match request {
+            Request::Batch(_, batch) => batch.reject(Reason::Stopped),
+            Request::Named(_, request) => request.refuse(),
+            Request::Feed(_, request) => request.refuse(),
+            Request::Close => {}
+        }
+    }
+
+    /// Takes all requests by swapping them with `empty`.
+    pub(super) fn take(&self, empty: &mut Vec<Request>) {
+        std::mem::swap(&mut self.inner.lock().requests, empty);
+    }
+
+    /// Resolves when there are requests.
+    pub(super) fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
+        let mut inner = self.inner.lock();
+        if !inner.requests.is_empty() {
+            return Poll::Ready(());
+        }
+        if inner.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker())) {
+            inner.waker = Some(context.waker().clone());
+        }
+        Poll::Pending
+    }
+
+    /// Takes no more requests. Resolves when no command is outstanding.
+    pub(super) fn close(&self) -> Pending<()> {
+        let mut inner = self.inner.lock();
+        if let Some(result) = &inner.closed {
+            return Pending::known(result.clone());
+        }
+        let (responder, pending) = Responder::of_value();
+        inner.closers.push(responder);
+        if !std::mem::replace(&mut inner.is_closing, true) {
+            enqueue(inner, Request::Close);
+        }
+        pending
+    }
+
+    /// Like waiting for [`Queue::close`], but also works inside an async runtime.
+    pub(super) fn wait_until_closed(&self) {
+        self.on_closed.wait_while(&mut self.inner.lock(), |inner| inner.closed.is_none());
+    }
+
+    /// Ends all waiting for the close. Only the first call counts.
+    pub(super) fn on_closed(&self, result: Result<(), Failure>) {
+        let mut inner = self.inner.lock();
+        inner.is_closing = true;
+        let result = inner.closed.get_or_insert(result).clone();
+        let left = (std::mem::take(&mut inner.closers), std::mem::take(&mut inner.requests));
+        drop(inner);
+        self.on_closed.notify_all();
+        left.0.into_iter().for_each(|closer| closer.send(result.clone()));
+        left.1.into_iter().for_each(|request| self.push(request));
+    }
+}
+
+impl Inner {
+    /// The newest batch of `lane`, if `content` can join it without overtaking a request that it has
+    /// to follow.
+    #[inline]
+    fn open_batch(&mut self, lane: Lane, terms: &Terms, content: &[u8]) -> Option<&mut Batch> {
+        for request in self.requests.iter_mut().rev().take(OPEN_BATCHES_MAX) {
+            match request {
+                Request::Batch(its, batch) if *its == lane => {
+                    return batch.can_take(terms, content).then_some(batch);
+                }
+                Request::Batch(..) | Request::Feed(..) => {}
+                Request::Named(..) | Request::Close => return None,
+            }
+        }
+        None
+    }
+}
+
+fn enqueue(mut inner: MutexGuard<'_, Inner>, request: Request) {
+    inner.requests.push(request);
+    let waker = inner.waker.take();
+    drop(inner);
+    waker.into_iter().for_each(Waker::wake);
+}

@@ -1,0 +1,391 @@
+use super::*;
+use crate::Session;
+use crate::remote::wire::take_client_message;
+use bytes::Bytes;
+use quorate_consensus::Slot;
+use quorate_consensus::batch::{CONTROL_SESSION, GroupHeader, put_item, take_group};
+use quorate_consensus::session::Ended;
+use quorate_replica::{Consistency, GroupOutcome, Pending};
+use std::time::Duration;
+
+const IDLE_MS: u64 = 600_000;
+
+/// A client under test. The test plays the replica, whose time is always 1,000 ms.
+struct Tested {
+    state: ClientState,
+    client: Client,
+    now: Nanos,
+    /// The ID of the last message.
+    last_id: u64,
+}
+
+impl Tested {
+    fn new() -> Self {
+        let (state, client) = ClientState::with_client(&ClientOptions::new(["a", "b"]), 7);
+        Self { state, client, now: Nanos(0), last_id: 0 }
+    }
+
+    fn opened() -> Self {
+        let mut tested = Self::new();
+        assert_eq!(tested.group().session, CONTROL_SESSION);
+        assert_eq!(tested.send(), [], "it waits until the session is open");
+        tested.answer(applied(&[]));
+        tested
+    }
+
+    /// Opens a named session, whose first renewal has been answered.
+    fn session(&mut self) -> Session {
+        let opening = self.client.open_session("a", Duration::from_secs(4));
+        for outcome in [GroupOutcome::NoSession, GroupOutcome::Applied([1; 8][..].into())] {
+            assert_eq!(self.send().len(), 1);
+            self.answer(Ok((Slot(3), outcome)));
+        }
+        self.send();
+        self.answer(applied(&[]));
+        opening.wait().unwrap()
+    }
+
+    fn propose(&mut self, text: &str, timeout_ms: u64) -> Pending {
+        let client = self.client.with_timeout(Duration::from_millis(timeout_ms));
+        let pending = client.propose(text.as_bytes());
+        self.state.take_requests(self.now);
+        pending
+    }
+
+    fn at(&mut self, ms: u64) -> &mut Self {
+        self.now = Nanos::from_millis(ms);
+        self.state.on_time(self.now);
+        self
+    }
+
+    fn try_send(&mut self) -> Result<Vec<ClientMessage>, Disconnect> {
+        let mut out = BytesMut::new();
+        self.state.take_requests(self.now);
+        self.state.poll_transmit(&mut out, self.now).map_or(Ok(()), Err)?;
+        self.last_id = self.state.last_id;
+        Ok(std::iter::from_fn(|| take_client_message(&mut out, 1 << 20).unwrap()).collect())
+    }
+
+    fn send(&mut self) -> Vec<ClientMessage> {
+        self.try_send().unwrap()
+    }
+
+    fn group(&mut self) -> GroupHeader {
+        let [ClientMessage::Group { group, .. }] = &self.send()[..] else {
+            panic!("not one group")
+        };
+        take_group(&mut &group[..]).unwrap().header
+    }
+
+    /// Sends a group. Returns its acknowledgement, its first number and its count.
+    fn numbers(&mut self) -> (u64, u64, u32) {
+        let header = self.group();
+        (header.acknowledged_below, header.first_sequence, header.count)
+    }
+
+    fn answer_to(&mut self, id: u64, outcome: Outcome) {
+        let mut reply = BytesMut::new();
+        ReplicaMessage::Outcome { id, leader: None, stamp_ms: 1_000, outcome }.encode(&mut reply);
+        assert_eq!(self.state.on_input(&mut reply, self.now), None);
+    }
+
+    fn answer(&mut self, outcome: Outcome) {
+        self.answer_to(self.last_id, outcome);
+    }
+
+    fn lose_connection(&mut self) {
+        self.state.on_disconnect(Disconnect::Upgrade, self.now);
+    }
+}
+
+fn applied(texts: &[&str]) -> Outcome {
+    let mut items = BytesMut::new();
+    texts.iter().for_each(|text| put_item(&mut items, text.as_bytes()));
+    Ok((Slot(9), GroupOutcome::Applied(items.freeze())))
+}
+
+// Rule S9.
+#[test]
+fn commands_keep_their_numbers() {
+    let mut tested = Tested::opened();
+    let first = tested.propose("a", IDLE_MS);
+    tested.send();
+    tested.lose_connection();
+    let second = tested.propose("b", IDLE_MS);
+    assert_eq!(tested.numbers(), (1, 1, 2));
+    tested.answer(applied(&["A", "B"]));
+    assert_eq!([first, second].map(|it| it.wait().unwrap()), ["A", "B"]);
+}
+
+// Rule S7.
+#[test]
+fn deferred_part_of_a_batch_is_resent() {
+    let mut tested = Tested::opened();
+    let pendings = [b"a", b"b", b"c"].map(|command| tested.client.propose(command).with_slot());
+    assert_eq!(tested.numbers(), (1, 1, 3));
+    tested.answer(applied(&["A"]));
+    assert_eq!(tested.numbers(), (2, 2, 2));
+    tested.answer(applied(&["B", "C"]));
+    let expected = ["A", "B", "C"].map(|reply| Ok((Bytes::from(reply), Slot(9))));
+    assert_eq!(pendings.map(|it| it.wait()), expected);
+}
+
+// Rules S4, S6.
+#[test]
+fn next_group_skips_an_expired_command() {
+    for failure in [Failure::Rejected, Failure::Unknown] {
+        let mut tested = Tested::opened();
+        let first = tested.propose("a", 20);
+        tested.send();
+        tested.answer(Err(failure(Reason::Busy)));
+        assert_eq!(tested.send(), [], "not again at once");
+        tested.at(20);
+        assert_eq!(first.wait(), Err(failure(Reason::TimedOut)));
+
+        let _second = tested.propose("b", IDLE_MS);
+        assert_eq!(tested.numbers(), (2, 2, 1));
+    }
+}
+
+/// Only the old session can keep a late copy from overtaking the next command (rule S4).
+#[test]
+fn unknown_outcome_keeps_an_idle_session() {
+    let mut tested = Tested::opened();
+    let _a = tested.propose("a", 20);
+    tested.send();
+    tested.lose_connection();
+
+    let _b = tested.at(IDLE_MS).propose("b", IDLE_MS);
+    assert_eq!(tested.numbers(), (2, 2, 1));
+    tested.answer(applied(&["B"]));
+    let _c = tested.at(2 * IDLE_MS).propose("c", IDLE_MS);
+    assert_eq!(tested.group().session, CONTROL_SESSION);
+}
+
+#[test]
+fn late_reply_goes_to_no_other_command() {
+    let mut tested = Tested::opened();
+    let [first, second] = [1, 2].map(|ms| tested.propose("a", ms));
+    assert_eq!(tested.numbers(), (1, 1, 2));
+    tested.at(1).answer(applied(&["A", "B"]));
+    assert_eq!(first.wait(), Err(Failure::Unknown(Reason::TimedOut)));
+    assert_eq!(second.wait().unwrap(), "B");
+}
+
+// Rule S15.
+#[test]
+fn deadlines_follow_the_last_outcome() {
+    let mut tested = Tested::opened();
+    let _pending = tested.propose("a", 600);
+    assert_eq!(tested.at(100).group().deadline_ms, 1_000 + 90 + 400);
+}
+
+#[test]
+fn lowered_limit_spares_uncertain_commands() {
+    let mut tested = Tested::opened();
+    let uncertain = tested.propose("a long command", 20);
+    tested.send();
+    tested.lose_connection();
+    let [new, _short] = [&b"another one"[..], b"a"].map(|command| tested.client.propose(command));
+    tested.state.command_bytes_max = 5;
+    assert_eq!(tested.send(), [], "the replica would reject it");
+
+    assert_eq!(tested.at(20).numbers(), (2, 2, 1));
+    assert_eq!(uncertain.wait(), Err(Failure::Unknown(Reason::TimedOut)));
+    assert!(matches!(new.wait(), Err(Failure::Rejected(Reason::TooLarge { .. }))));
+}
+
+#[test]
+fn closed_session_fails_only_uncertain_commands() {
+    let mut tested = Tested::opened();
+    let uncertain = tested.propose("a", IDLE_MS);
+    tested.send();
+    tested.lose_connection();
+    let fresh = tested.propose("b", IDLE_MS);
+    tested.send();
+    tested.answer(Ok((Slot(2), GroupOutcome::NoSession)));
+    assert_eq!(uncertain.wait(), Err(Failure::Unknown(Reason::SessionClosed)));
+
+    tested.send();
+    tested.answer(applied(&[]));
+    assert_ne!(tested.group().session, 7);
+    tested.answer(applied(&["B"]));
+    assert_eq!(fresh.wait().unwrap(), "B");
+}
+
+#[test]
+fn idle_client_continues_in_a_new_session() {
+    let mut tested = Tested::opened();
+    assert_eq!(tested.at(IDLE_MS).send(), []);
+    let _pending = tested.propose("a", 3 * IDLE_MS);
+    assert_eq!(tested.group().session, CONTROL_SESSION);
+    tested.at(2 * IDLE_MS).answer(applied(&[]));
+    assert!(![CONTROL_SESSION, 7].contains(&tested.group().session));
+}
+
+#[test]
+fn commands_that_all_refuse_are_rejected() {
+    let mut tested = Tested::opened();
+    // Their deadlines put them into two groups, which are in flight together.
+    let pendings = [1_000, 1_100].map(|timeout_ms| tested.propose("x", timeout_ms));
+    for now_ms in [100, 400] {
+        assert_eq!(tested.at(now_ms).send().len(), 2);
+        for id in [tested.last_id - 1, tested.last_id] {
+            tested.answer_to(id, Err(Failure::Rejected(Reason::Unavailable)));
+        }
+        let disconnect = tested.try_send().unwrap_err();
+        tested.state.on_disconnect(disconnect, tested.now);
+    }
+
+    tested.at(900).send();
+    tested.at(1_100);
+    for pending in pendings {
+        assert_eq!(pending.wait(), Err(Failure::Rejected(Reason::Unavailable)));
+    }
+}
+
+#[test]
+fn impatient_queries_leave_a_silent_replica() {
+    let mut tested = Tested::opened();
+    let client = tested.client.with_timeout(Duration::from_millis(300));
+    let mut pendings = Vec::new();
+    let has_left = (0..5_000).step_by(10).any(|now_ms| {
+        pendings.extend((now_ms % 400 == 0).then(|| client.query(b"", Consistency::Stale)));
+        tested.at(now_ms).try_send().is_err()
+    });
+    assert!(has_left);
+}
+
+#[test]
+fn waiting_query_needs_only_pongs() {
+    let mut tested = Tested::opened();
+    let _pending = tested.client.query(b"", Consistency::AtLeast(Slot(100)));
+    tested.send();
+    for now_ms in (500..5_000).step_by(500) {
+        assert!(matches!(tested.at(now_ms).send()[..], [ClientMessage::Ping { .. }]));
+        tested.answer(applied(&[]));
+    }
+    tested.at(5_000).send();
+    assert_eq!(tested.at(6_500).try_send(), Err(Disconnect::Next(Reason::TimedOut)));
+}
+
+#[test]
+fn query_in_a_batch_fails_alone() {
+    let mut tested = Tested::opened();
+    let pendings = [(); 3].map(|()| tested.client.query(b"", Consistency::Stale));
+    let failed = Err(Failure::Rejected(Reason::QueryFailed("panic".into())));
+    for outcome in [applied(&["A"]), failed, applied(&["C"])] {
+        assert_eq!(tested.send().len(), 1);
+        tested.answer(outcome);
+    }
+    assert_eq!(pendings.map(|it| it.wait().ok()), [Some("A".into()), None, Some("C".into())]);
+}
+
+#[test]
+fn only_requests_need_a_timer() {
+    let mut tested = Tested::opened();
+    assert_eq!(tested.state.poll_timeout(Nanos(0)), None);
+
+    let _pending = tested.propose("x", 1_000);
+    assert_eq!(tested.state.poll_timeout(Nanos(0)), Some(TICK));
+    tested.send();
+    tested.answer(Ok((Slot(2), GroupOutcome::Forgotten { count: 1 })));
+    assert_eq!(tested.state.poll_timeout(Nanos(0)), None);
+}
+
+#[test]
+fn busy_client_moves_when_due() {
+    let mut tested = Tested::opened();
+    tested.state.on_disconnect(Disconnect::To(0), Nanos(0));
+    tested.state.route.on_connected(NodeId(2), Some(NodeId(1)));
+    assert_eq!(tested.state.poll_timeout(Nanos(0)), Some(Nanos::from_millis(1_000)));
+    let _pending = tested.propose("x", 5_000);
+    tested.send();
+    assert_eq!(tested.at(1_000).try_send(), Err(Disconnect::To(1)));
+}
+
+/// Without a leader, every replica refuses to open the session.
+#[test]
+fn refused_session_waits_for_commands() {
+    let mut tested = Tested::new();
+    tested.send();
+    tested.answer(Err(Failure::Rejected(Reason::NoLeader)));
+    tested.state.on_disconnect(Disconnect::Next(Reason::NoLeader), Nanos(0));
+    assert_eq!(tested.at(1_000).send(), []);
+    assert_eq!(tested.state.poll_timeout(tested.now), None);
+
+    let _pending = tested.propose("x", 1_000);
+    assert_eq!(tested.send().len(), 1);
+}
+
+#[test]
+fn idle_time_is_not_latency() {
+    let mut tested = Tested::opened();
+    let timeout = tested.state.response_timeout.get();
+    tested.at(60_000).answer_to(0, applied(&[]));
+    assert_eq!(tested.state.response_timeout.get(), timeout);
+}
+
+// Rule S7.
+#[test]
+fn idle_client_acknowledges_large_replies() {
+    let mut tested = Tested::opened();
+    let _pending = tested.propose("x", 1_000);
+    tested.send();
+    tested.answer(applied(&[&"x".repeat(100_000)]));
+    let due = tested.state.poll_timeout(tested.now).unwrap();
+    assert_eq!(tested.at(due.0 / 1_000_000).group().session, CONTROL_SESSION);
+    assert_eq!(tested.state.poll_timeout(tested.now), None);
+}
+
+// Rule S20.
+#[test]
+fn timeout_ends_a_named_session() {
+    let mut tested = Tested::opened();
+    let session = tested.session();
+    let first = session.with_timeout(Duration::from_millis(20)).propose(b"cancel");
+    let second = session.propose(b"place");
+    assert_eq!(tested.send().len(), 2);
+    tested.at(20);
+    let (third, ended) = (session.propose(b"later"), session.ended());
+    assert_eq!(tested.group().session, CONTROL_SESSION, "it closes the session");
+
+    let closed = Reason::SessionEnded(Ended::Closed);
+    assert_eq!(first.wait(), Err(Failure::Unknown(Reason::TimedOut)));
+    assert_eq!(second.wait(), Err(Failure::Unknown(closed.clone())));
+    assert_eq!(third.wait(), Err(Failure::Rejected(closed)));
+    assert_eq!(ended.wait(), Ok(Ended::Closed));
+}
+
+// Rule S20.
+#[test]
+fn refused_command_spares_only_earlier_ones() {
+    let mut tested = Tested::opened();
+    let session = tested.session();
+    tested.state.command_bytes_max = 5;
+    let pendings = [&b"a"[..], b"too large", b"c"].map(|command| session.propose(command));
+    assert_eq!(tested.numbers(), (1, 1, 1));
+    tested.answer(applied(&["A"]));
+    assert_eq!(pendings.map(|it| it.wait().is_ok()), [true, false, false]);
+}
+
+#[test]
+fn waiting_for_room_is_no_timeout() {
+    let mut tested = Tested::opened();
+    let session = tested.session();
+    let [_first, second] = [b"a", b"b"].map(|command| session.propose(command));
+    tested.send();
+    tested.at(9_000).answer(applied(&["A"]));
+    tested.at(18_000).send();
+    tested.answer(applied(&["B"]));
+    assert_eq!(second.wait().unwrap(), "B");
+}
+
+// Rule S21.
+#[test]
+fn named_session_leaves_a_silent_replica_in_time() {
+    let mut tested = Tested::opened();
+    let _session = tested.session();
+    assert_eq!(tested.at(1_000).group().session, CONTROL_SESSION);
+    assert_eq!(tested.at(2_000).try_send(), Err(Disconnect::Next(Reason::TimedOut)));
+}

@@ -1,0 +1,170 @@
+//! [`Feed`], the subscriber's end of a topic.
+
+use super::encoding::{last_place, take_record};
+use super::position::Position;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::{block_on, refuse_runtime};
+use crate::state::guard;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use std::collections::VecDeque;
+use std::fmt::Debug;
+use std::future::poll_fn;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::{Duration, Instant};
+
+/// An event that the state machine has [emitted](crate::Context::emit).
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Event {
+    /// Subscribe after this position to get the events that follow this one.
+    pub position: Position,
+    /// What the state machine has emitted.
+    pub payload: Bytes,
+}
+
+/// One or more consecutive events of a topic, still encoded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct EventPage {
+    pub(super) runs: VecDeque<Bytes>,
+    pub(super) last: Position,
+}
+
+impl EventPage {
+    /// The position of the last event.
+    #[must_use]
+    pub fn last(&self) -> Position {
+        self.last
+    }
+
+    /// The size of the encoded events.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.runs.iter().map(Bytes::len).sum()
+    }
+
+    /// Appends the era and the records.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.last.era);
+        self.runs.iter().for_each(|records| out.put_slice(records));
+    }
+
+    /// The inverse of [`EventPage::encode`].
+    #[must_use]
+    pub fn decode(mut bytes: Bytes) -> Option<Self> {
+        let era = bytes.try_get_u64_le().ok()?;
+        let last = Position { place: last_place(&bytes)?, era };
+        Some(Self { runs: [bytes].into(), last })
+    }
+
+    #[inline]
+    fn pop(&mut self) -> Option<Event> {
+        let records = self.runs.front_mut()?;
+        let mut rest = &records[..];
+        let (place, payload) = take_record(&mut rest)?;
+        let (payload, left) = (records.slice_ref(payload), rest.len());
+        records.advance(records.len() - left);
+        self.runs.pop_front_if(|records| records.is_empty());
+        Some(Event { position: Position { place, era: self.last.era }, payload })
+    }
+}
+
+/// Where a [`Feed`] gets its events: the replica in this process, or a client's connection.
+pub trait EventSource: Debug + Send + Sync {
+    /// Resolves to the events that follow those of the last call.
+    fn poll_page(&mut self, context: &mut Context<'_>) -> Poll<Result<EventPage, Failure>>;
+}
+
+/// Receives each event of one topic exactly once and in order. Created by `subscribe_to`, on a
+/// [`Handle`](crate::Handle::subscribe_to) or a `Client`.
+///
+/// A feed waits through elections and outages, and a client's feed moves to another replica when its
+/// client does. The cluster never waits for a feed. If you fall so far behind that your next event is
+/// no longer retained, the feed fails with [`Reason::EventsTrimmed`]. It never skips events, so that
+/// error stays until you subscribe again.
+#[derive(Debug)]
+pub struct Feed {
+    source: Box<dyn EventSource>,
+    page: Option<EventPage>,
+    position: Position,
+}
+
+impl Feed {
+    #[doc(hidden)]
+    pub fn new(source: impl EventSource + 'static, after: Position) -> Self {
+        Self { source: Box::new(source), page: None, position: after }
+    }
+
+    /// The position of the last event that this feed has returned, or else the one that it started
+    /// after.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Waits for the next event. Works with any async runtime, and no event is lost if you drop the
+    /// future.
+    ///
+    /// # Errors
+    /// [`Reason::EventsTrimmed`], [`Reason::EventsUndone`] and [`Reason::ForeignPosition`] mean that
+    /// the feed cannot go on from its position. A handle's feed also fails if its replica has
+    /// stopped or failed, and a client's feed if the client is closed.
+    pub async fn next(&mut self) -> Result<Event, Failure> {
+        poll_fn(|context| self.poll_next(context)).await
+    }
+
+    /// Polls for the next event, for example to implement a `Stream`.
+    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Event, Failure>> {
+        loop {
+            if let Some(event) = self.page.as_mut().and_then(EventPage::pop) {
+                self.position = event.position;
+                return Poll::Ready(Ok(event));
+            }
+            self.page = Some(ready!(self.source.poll_page(context))?);
+        }
+    }
+
+    /// Returns the next event if it has arrived. Use this to handle events in batches.
+    ///
+    /// # Errors
+    /// Same as [`Feed::next`].
+    pub fn try_next(&mut self) -> Result<Option<Event>, Failure> {
+        match self.poll_next(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(event) => event.map(Some),
+            Poll::Pending => Ok(None),
+        }
+    }
+
+    /// Blocks the current thread until the next event arrives.
+    ///
+    /// # Errors
+    /// Same as [`Feed::next`].
+    ///
+    /// # Panics
+    /// Panics inside an async runtime, like all blocking calls.
+    pub fn wait(&mut self) -> Result<Event, Failure> {
+        loop {
+            if let Some(event) = self.wait_timeout(Duration::MAX)? {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// Like [`Feed::wait`], but returns `None` after `timeout`.
+    ///
+    /// # Errors
+    /// Same as [`Feed::next`].
+    ///
+    /// # Panics
+    /// Same as [`Feed::wait`].
+    pub fn wait_timeout(&mut self, timeout: Duration) -> Result<Option<Event>, Failure> {
+        if let Some(event) = self.try_next()? {
+            return Ok(Some(event));
+        }
+        if !guard::may_block() {
+            return Err(Failure::Rejected(Reason::InsideStateMachine));
+        }
+        refuse_runtime();
+        let deadline = Instant::now().checked_add(timeout);
+        block_on(deadline, |context| self.poll_next(context)).transpose()
+    }
+}
