@@ -140,7 +140,7 @@ fn steps(blocks: &[Block]) -> String {
             }
             // `process_clients.rs` runs the scripts.
             "lua" => {}
-            "rust,no_run" | "cpp" if place.starts_with("README.md") => {}
+            "rust,no_run" if place.starts_with("README.md") => {}
             "rust,no_run" if place.starts_with(SERVICE) => assert!(
                 include_str!("../../examples/counter/service.rs").contains(text),
                 "{place}: the example has changed"
