@@ -1,5 +1,5 @@
 //! Runs three hosts with a thousand shards each over TCP, and prints the figures that
-//! `docs/library/shards.md` reports.
+//! `docs/reference/benchmarks.md` reports.
 //!
 //! The options are the defaults, except for a longer request timeout and [`SLOWDOWN`]. This is a
 //! separate test binary because it measures its process's memory and CPU time.
@@ -157,7 +157,7 @@ impl DurableStateMachine for Appender {
 }
 
 #[test]
-#[ignore = "a measurement for docs/library/shards.md: it needs an optimized build, and 6 GiB of the disk"]
+#[ignore = "a measurement for the benchmarks page: it needs an optimized build, and 6 GiB of the disk"]
 fn active_durable_shards_reply_in_time() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: String| directory.path().join(name);
