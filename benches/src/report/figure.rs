@@ -132,13 +132,13 @@ pub struct Figure {
     /// above 1 means that Quorate is better.
     ratio: Option<f64>,
     is_valid: bool,
-    pub(crate) conditions: Conditions,
+    conditions: Conditions,
     rounds: Vec<Round>,
 }
 
 impl Figure {
     /// The titles of [`Self::cells`].
-    pub(crate) const TITLES: [&str; 8] =
+    const TITLES: [&str; 8] =
         ["work", "against", "Quorate", "peer", "ratio", "range", "CPU per command", "leader CPU"];
 
     /// Computes the figure from its rounds.
@@ -168,8 +168,27 @@ impl Figure {
         line("row", Self::TITLES)
     }
 
+    /// A Markdown table for the benchmarks page, without the columns that are empty.
+    #[must_use]
+    pub fn table(figures: &[Self]) -> String {
+        let rows: Vec<_> = figures.iter().map(Self::cells).collect();
+        let is_used = |column: &usize| rows.iter().any(|row| !row[*column].is_empty());
+        let columns: Vec<usize> = (0..Self::TITLES.len()).filter(is_used).collect();
+
+        let head = [Self::TITLES, ["---"; _]].map(|row| row.map(String::from));
+        let line = |row: &[String; 8]| {
+            let cells: Vec<&str> = columns.iter().map(|column| row[*column].as_str()).collect();
+            format!("| {} |\n", cells.join(" | "))
+        };
+        let mut table: String = head.iter().chain(&rows).map(line).collect();
+        for figure in figures.iter().filter(|figure| !figure.is_valid()) {
+            table += &format!("\nINVALID: {}: {}\n", figure.work.name, figure.conditions);
+        }
+        table
+    }
+
     /// The cells of this figure's table row. A cell is empty if it was not measured.
-    pub(crate) fn cells(&self) -> [String; 8] {
+    fn cells(&self) -> [String; 8] {
         let value = |sample: Sample| self.work.unit.format(sample.value);
         let microseconds = |value| Unit::Microseconds.format(value);
         let both_sides = |field: fn(Sample) -> Option<f64>| {
@@ -230,16 +249,16 @@ impl fmt::Display for Figure {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
 
-    pub(crate) fn figure(unit: Unit, rounds: &[[f64; 2]], conditions: Conditions) -> Figure {
+    fn figure(unit: Unit, rounds: &[[f64; 2]], conditions: Conditions) -> Figure {
         let round = |&[ours, peer]: &[f64; 2]| Round { ours: ours.into(), peer: Some(peer.into()) };
         let work = Work::new(1, "SET", "Redis", unit);
         Figure::new(work, rounds.iter().map(round).collect(), conditions)
     }
 
-    pub(crate) fn quiet() -> Conditions {
+    fn quiet() -> Conditions {
         Conditions { cores: 2, load_average: 3.0, other_work_cores: 0.02, ..Conditions::default() }
     }
 
@@ -267,6 +286,24 @@ pub(crate) mod tests {
         ] {
             assert!(!figure(Unit::Seconds, &[[6.0, 3.0]], conditions).is_valid());
         }
+    }
+
+    #[test]
+    fn table_omits_empty_columns() {
+        let table = Figure::table(&[figure(Unit::Seconds, &[[6.0, 3.0]], quiet())]);
+        assert_eq!(
+            table,
+            "| work | against | Quorate | peer | ratio |\n\
+             | --- | --- | --- | --- | --- |\n\
+             | SET | Redis | 6.00 s | 3.00 s | 0.500 × (worse) |\n"
+        );
+    }
+
+    #[test]
+    fn table_flags_invalid_figures() {
+        let busy = Conditions { other_work_cores: 1.0, ..quiet() };
+        let table = Figure::table(&[figure(Unit::Seconds, &[[6.0, 3.0]], busy)]);
+        assert!(table.contains("INVALID: SET"), "{table}");
     }
 
     #[test]

@@ -4,8 +4,6 @@ use crate::STEP_TIMEOUT;
 use anyhow::{Result, ensure};
 use quorate_soft_roce::{Lab, Program, Running, Signal};
 
-/// The variable that selects a directory to copy the report to, for `docs/reports/emulated`.
-const PUBLISH: &str = "QUORATE_REPORT";
 const FILES: [&str; 5] =
     ["index.md", "latency.svg", "throughput.svg", "failover.svg", "samples.json"];
 
@@ -59,10 +57,7 @@ pub(crate) fn report(lab: &Lab) -> Result<()> {
         ensure!(page.matches(check).count() == 3, "{check}: {page}");
     }
     for file in FILES {
-        let content = std::fs::read(lab.share().join("report").join(file))?;
-        if let Some(directory) = std::env::var_os(PUBLISH) {
-            std::fs::write(std::path::Path::new(&directory).join(file), content)?;
-        }
+        ensure!(lab.share().join("report").join(file).is_file(), "the report lacks {file}");
     }
     Ok(())
 }

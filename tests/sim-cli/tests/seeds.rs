@@ -8,7 +8,7 @@ use quorate_simulator::{
 };
 use std::sync::Arc;
 
-/// Seeds that once failed, with their causes, and some that inject rare faults.
+/// Seeds that inject rare faults, and seeds that found a bug.
 const KEPT: &str = include_str!("../../sim/regressions.txt");
 
 #[test]

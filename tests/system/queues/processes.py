@@ -9,8 +9,6 @@ An application is a program that takes a verb. QUEUE_PORT names the server's por
   purge, clean   Remove all waiting or all failed jobs, and print the calls with their times.
   work           Run the library's workers until SIGINT. Each job appends its ID and the size of
                  its argument to the file that LEDGER names.
-
-Huey also has `schedule`, and Celery has `restore` instead of `clean`.
 """
 
 import contextlib
@@ -20,7 +18,6 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import time
 
 import redis
@@ -31,7 +28,6 @@ from launcher import Cluster, Failure, Processes, ask, free_port, require, wait_
 
 HERE = pathlib.Path(__file__).resolve().parent
 CALL_SECONDS_MAX = 300
-# Sidekiq's scheduler sleeps for up to 15 s before its first poll.
 START_SECONDS_MAX = 60
 STOP_SECONDS_MAX = 60
 STALL_SECONDS_MAX = 5
@@ -121,23 +117,16 @@ class Application:
         self.ledger, self.log = directory / "ledger", directory / "application.log"
 
     def start(self, verb, *arguments, stdout=None):
-        program = {
-            ".cjs": ["node", self.file],
-            ".rb": ["ruby", self.file],
-            ".py": [sys.executable, HERE / "python_app.py", self.file.stem],
-        }[self.file.suffix]
-        environment = dict(os.environ, QUEUE_PORT=str(self.port), LEDGER=str(self.ledger),
-                           PYTHONDONTWRITEBYTECODE="1")
+        environment = dict(os.environ, QUEUE_PORT=str(self.port), LEDGER=str(self.ledger))
         with self.log.open("w") as log:
-            return spawn([*program, verb, *map(str, arguments)], env=environment,
+            return spawn(["node", self.file, verb, *map(str, arguments)], env=environment,
                          stdout=stdout or log, stderr=log)
 
     def error(self):
         return first_error(self.log.read_text(errors="replace"))
 
     def version(self, install):
-        if self.file.suffix == ".cjs":
-            require(shutil.which("node"), "missing: apt-get install nodejs")
+        require(shutil.which("node"), "missing: apt-get install nodejs")
         try:
             return self.call("version")
         except (Failure, FileNotFoundError) as error:
@@ -161,7 +150,7 @@ class Application:
         process = self.start(verb)
         try:
             self.watch(process, jobs, seconds)
-            # All six libraries finish or return their current jobs after this signal.
+            # The workers finish their current jobs after this signal.
             process.send_signal(signal.SIGINT)
             require(has_ended(process, STOP_SECONDS_MAX), f"workers do not stop: {self.error()}")
         finally:

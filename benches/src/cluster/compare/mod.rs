@@ -1,6 +1,5 @@
 //! Compares Quorate with other systems, called peers here. The two sides alternate in rounds, so
-//! that any drift in the machine's speed affects both equally. `benches/README.md` describes the
-//! rows.
+//! that any drift in the machine's speed affects both equally. `benches/README.md` lists the rows.
 
 mod baselines;
 mod cores;
@@ -8,7 +7,6 @@ mod helper;
 mod large_state;
 mod one_sided;
 mod programs;
-mod publish;
 mod redis;
 mod servers;
 mod tune;
@@ -22,7 +20,6 @@ use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, value_parser};
 use programs::{Program, ProgramArgs};
-use publish::Publisher;
 use quorate_benches::{Conditions, Figure, Round, Sample, Work};
 use redis::Durability::{File, Memory};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -41,10 +38,6 @@ pub(crate) struct CompareArgs {
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["tune", "sections"])]
     #[arg(value_parser = value_parser!(u8).range(1..=18))]
     rows: Vec<u8>,
-    /// Update the measured sections in docs/reference/benchmarks.md and its plot. Other sections
-    /// are left unchanged.
-    #[arg(long, conflicts_with_all = ["tune", "rows", "settings", "program", "timers"])]
-    publish: bool,
     /// Number of rounds per result. Each side runs once per round.
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
@@ -54,7 +47,7 @@ pub(crate) struct CompareArgs {
     /// Number of keys for the large-state benchmarks.
     #[arg(long, default_value_t = 5_000_000, value_parser = value_parser!(u64).range(20_000..))]
     keys: u64,
-    /// Write all samples as JSON to this directory.
+    /// Write the tables as Markdown, and all samples as JSON, to this directory.
     #[arg(long, default_value = "target/compare", value_name = "DIR")]
     out: PathBuf,
     #[command(flatten)]
@@ -102,8 +95,7 @@ const SECTIONS: &[(&str, &[Rows])] = &[
     ("idle", &[(&[16], servers::idle)]),
 ];
 
-/// A peer is not installed. This fails the run only if it publishes results or explicitly selects
-/// the peer's rows.
+/// A peer is not installed. This fails the run only if it explicitly selects the peer's rows.
 #[derive(Debug, thiserror::Error)]
 #[error("needs {peer}: {remedy}")]
 struct Missing {
@@ -119,7 +111,6 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
         return tune::run(args);
     }
 
-    let mut publisher = args.publish.then(Publisher::new).transpose()?;
     let directory = scratch::directory(&args.cluster)?;
     let mut run = Comparison { args: args.clone(), directory, results: Results::default() };
     println!(
@@ -128,18 +119,15 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
     );
     println!("{}", Figure::header());
 
-    let may_omit = args.sections.is_empty() && args.rows.is_empty() && !args.publish;
+    let may_omit = args.sections.is_empty() && args.rows.is_empty();
     let (mut sections, mut failed) = (Vec::new(), Vec::new());
     for &(section, rows) in SECTIONS {
         if !args.sections.is_empty() && !args.sections.iter().any(|name| name == section) {
             continue;
         }
 
-        let mut outcome = run.measure(rows);
+        let outcome = run.measure(rows);
         let results = Results { section, ..std::mem::take(&mut run.results) };
-        if let Some(publisher) = &mut publisher {
-            outcome = outcome.and_then(|()| publisher.publish(&results));
-        }
         if let Err(error) = outcome {
             println!("section {section}: {error:#}");
             if !(may_omit && error.is::<Missing>()) {
@@ -151,6 +139,8 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
 
     let json = serde_json::json!({ "settings": args.cluster.settings, "sections": sections });
     write(&args.out.join("benchmarks.json"), &format!("{json:#}"))?;
+    let tables: Vec<String> = sections.iter().map(Results::markdown).collect();
+    write(&args.out.join("benchmarks.md"), &tables.join("\n"))?;
     ensure!(failed.is_empty(), "these sections failed: {}", failed.join(","));
     Ok(())
 }
@@ -177,6 +167,13 @@ struct Results {
     /// Names and versions of the peers' binaries.
     versions: Vec<String>,
     figures: Vec<Figure>,
+}
+
+impl Results {
+    fn markdown(&self) -> String {
+        let table = Figure::table(&self.figures);
+        format!("## {}\n\n{table}\n{}\n", self.section, self.versions.join("; "))
+    }
 }
 
 /// A run in progress.

@@ -16,7 +16,11 @@ const LATENCY_COLOR: &str = "#d55e00";
 
 pub(super) fn svg(runs: &[Run]) -> String {
     let height = PANEL_HEIGHT * runs.len();
-    let mut svg = quorate_benches::svg_start(WIDTH, height);
+    let mut svg = format!(
+        "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {WIDTH} {height}' \
+         font-family='sans-serif' font-size='12'>\n\
+         <rect width='{WIDTH}' height='{height}' fill='white'/>\n"
+    );
     svg += &format!(
         "<text x='{RIGHT}' y='16' text-anchor='end'><tspan fill='{GOODPUT_COLOR}'>goodput</tspan> \
          and <tspan fill='{LATENCY_COLOR}'>median latency</tspan> per second</text>\n"
