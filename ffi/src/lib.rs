@@ -1,4 +1,4 @@
-//! Quorate's audited `unsafe` code, behind safe interfaces.
+//! Quorate's `unsafe` code, behind safe interfaces.
 //!
 //! * [`cache`] has stores that bypass the CPU cache. Persistent memory needs them, and the standard
 //!   library has no intrinsics for them.

@@ -180,10 +180,9 @@ pub struct UnstableOptions {
     /// The maximum number of payload bytes per catch-up request. Requests are smaller on a slow
     /// link. Default: 4 MiB.
     pub catch_up_bytes: u32,
-    /// Makes this replica a passive follower (decision 23). If the transport supports it, the
-    /// completion of the leader's write into this replica's ring counts as its vote. When this
-    /// replica is the leader, it also counts such votes from others. Requires an in-memory log.
-    /// Default: false.
+    /// Makes this replica a passive follower. If the transport supports it, the completion of the
+    /// leader's write into this replica's ring counts as its vote. When this replica is the leader,
+    /// it also counts such votes from others. Requires an in-memory log. Default: false.
     pub passive: bool,
     /// The maximum number of queued requests. Further requests fail with [`crate::Reason::Busy`].
     /// Default: 65,536.

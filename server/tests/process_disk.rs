@@ -383,7 +383,7 @@ fn unreadable_log_records_stop_the_vote_until_they_are_repaired() {
     account.add(load.stop());
     cluster.converged();
     account.check(&cluster.address(1));
-    // It has everything that the leader had proposed (decision 19).
+    // It has everything that the leader had proposed (rule A10).
     cluster.wait("a vote for the repaired replica", || {
         cluster.report(1).filter(|report| report.votes && report.problem.is_none())
     });

@@ -19,8 +19,8 @@ fn large_values_are_written_without_retries() {
     }
     println!("the slowest of 150 writes of 512 KiB took {slowest:?}");
     cluster.converged();
-    // A lost command is retried after a second and counted here. This happened when a follower
-    // ignored records whose last bytes arrived late.
+    // A lost command is retried after a second and counted here, for example if a follower
+    // ignores a record whose last bytes arrive late.
     for report in cluster.reports().into_iter().flatten() {
         assert_eq!(report.counters.commands_deduplicated, 0, "replica {}: {report:?}", report.node);
     }

@@ -2,7 +2,7 @@
 //!
 //! [`ControlConnector`] plugs into the inner transport as its connector, so framing, the handshake,
 //! the cluster secret and TLS work the same way over both. Switching between them reconnects the
-//! channel, which starts a new epoch. Decision 47 explains the design. The steps are:
+//! channel, which starts a new epoch. `docs/internals/design.md` explains why. The steps are:
 //!
 //! 1. The replica with the higher ID waits until the data channel is up before it dials the control
 //!    channel. If the data channel uses TCP, so does the control channel.

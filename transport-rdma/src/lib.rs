@@ -17,8 +17,7 @@
 //!
 //! A peer can write to granted memory at any time, so we always copy data out of it and never hand
 //! out references. Each peer gets its own memory registration, which lets us fence one peer by
-//! calling `ibv_dereg_mr` without affecting the others
-//! (`docs/internals/decisions/0018-rdma-fencing.md`).
+//! calling `ibv_dereg_mr` without affecting the others (`docs/internals/design.md`).
 //!
 //! # Security
 //!

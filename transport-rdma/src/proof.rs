@@ -1,11 +1,11 @@
 //! Verifies that a device's fence works before a passive follower relies on it.
 //!
 //! With passive followers, a completed write counts as a vote, so safety depends on the fence,
-//! which must stop all of a peer's writes once its access is revoked
-//! (`docs/internals/decisions/0023-passive-followers.md`, B6). No device manual guarantees that the
-//! fence holds. A passive follower therefore runs the [fence test](crate::fence_test) at startup,
-//! and saves the result, called a proof, in its data directory. The proof is valid for the same
-//! device and address until the host reboots, the device is reset or its driver is reloaded.
+//! which must stop all of a peer's writes once its access is revoked (`docs/internals/design.md`,
+//! rule B6). No device manual guarantees that the fence holds. A passive follower therefore runs
+//! the [fence test](crate::fence_test) at startup, and saves the result, called a proof, in its
+//! data directory. The proof is valid for the same device and address until the host reboots, the
+//! device is reset or its driver is reloaded.
 //!
 //! A device that reappears after a reset could be a different NIC or have different firmware, so it
 //! has to pass the test again. Until it does, there is no RDMA connection, so the follower grants

@@ -417,7 +417,7 @@ pub trait Transport: Send {
     /// The transport revokes the grant when the epoch ends, so the region is already fenced (TC4)
     /// by the time you poll [`Event::LinkDown`]. The grant never admits a write from another epoch,
     /// not even one that arrives late. Once revoked, it cannot be renewed in the same epoch, and
-    /// writes in later epochs wait for a new grant. Passive followers depend on this (decision 23).
+    /// writes in later epochs wait for a new grant. Passive followers depend on this.
     ///
     /// The two kinds of grant replace each other. If the peer has a lasting grant for the region,
     /// this call first revokes it, as [`Transport::revoke`] would. A later [`Transport::grant`]

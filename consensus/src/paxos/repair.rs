@@ -11,7 +11,7 @@
 //! 2018). A leader is only needed if the end of the log is lost, or if no peer has a copy. In that
 //! case the leader tells the replica the highest slot that it might have voted for.
 //!
-//! The safety argument is in `docs/internals/decisions/0019-corrupt-log-repair.md`.
+//! The safety argument is in `docs/internals/design.md`.
 //!
 //! A passive follower (whose leader counts completed writes as votes) recovers the same way after
 //! its NIC is reset. The reset can destroy writes that were already counted, which amounts to

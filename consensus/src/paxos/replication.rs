@@ -467,9 +467,8 @@ impl State {
 /// Support for passive followers, whose vote is the completion of a write to their ring (rules B1
 /// to B8).
 ///
-/// The safety argument is in `docs/internals/decisions/0023-passive-followers.md`. The follower's
-/// rows allow the leader to count completed writes. [`Fence`](crate::fence::Fence) protects the
-/// promise.
+/// The safety argument is in `docs/internals/design.md`. The follower's rows allow the leader to
+/// count completed writes. [`Fence`](crate::fence::Fence) protects the promise.
 impl Replication<'_> {
     /// See [`Paxos::on_write_completed`](super::Paxos::on_write_completed).
     pub(super) fn on_write_completed(&mut self, peer: NodeId, ballot: Ballot, slot: Slot) {

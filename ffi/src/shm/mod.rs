@@ -24,8 +24,7 @@
 //! We rejected these alternatives:
 //!
 //! * `process_vm_writev` would let the kernel reject a write, but costs two system calls per
-//!   commit. A commit took 14 to 21 µs with them, and takes 7 to 8 µs without (measured in
-//!   separate runs of `quorate-benches-commit latency`).
+//!   commit, which at least doubles its latency.
 //! * A separate transport would have to implement connections, backpressure and fences all over
 //!   again.
 //! * A thread that receives the writes would not be one-sided, so a busy target would delay its

@@ -5,9 +5,8 @@
 //! instruction in between, such as an atomic reference count, waits for the pending non-temporal
 //! stores.
 //!
-//! With one store per record, 256 records of 64 bytes took 322 ns each. Staging them here first
-//! brought that down to 66 ns. Payloads of 4 KiB or more are stored immediately. `ffi/src/cache.rs`
-//! explains why the stores are non-temporal.
+//! Payloads of 4 KiB or more are stored immediately. `ffi/src/cache.rs` explains why the stores are
+//! non-temporal.
 
 use crate::format::{HEADER_BYTES, WORD_BYTES};
 use crate::medium::Area;

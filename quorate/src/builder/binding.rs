@@ -76,7 +76,7 @@ impl Builder {
     }
 
     /// Checks that this replica can be a passive follower, which requires an in-memory log
-    /// (decision 23, B6). The transport later verifies that fencing works on its device.
+    /// (rule B6). The transport later verifies that fencing works on its device.
     #[cfg(feature = "rdma")]
     pub(super) fn check_passive(&mut self) -> Result<(), StartError> {
         use quorate_transport_rdma::proof::FenceProof;

@@ -1,4 +1,4 @@
-//! Decides which thread polls the RDMA streams and runs their tasks (decision 46).
+//! Decides which thread polls the RDMA streams and runs their tasks.
 //!
 //! Normally a tokio runtime thread does both. But often another thread is already waiting for the
 //! same traffic: a caller that waits for its reply, or the replica's thread that waits for a

@@ -2,8 +2,7 @@
 //!
 //! Paxos cannot do this safely, because the lost members may have chosen values that no survivor
 //! has. Recovery therefore runs offline, on the directories of stopped replicas, and gives the
-//! result a new cluster ID (rule N7). `docs/internals/decisions/0021-quorum-loss-recovery.md`
-//! explains what may be lost.
+//! result a new cluster ID (rule N7). `docs/internals/design.md` explains what may be lost.
 
 use crate::checkpoint::read_head;
 use crate::node::ReplayCheck;

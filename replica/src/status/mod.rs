@@ -281,8 +281,8 @@ pub struct PeerStatus {
     /// How many of those slots have already been sent to the peer. `None` unless this replica is
     /// the leader.
     pub in_flight: Option<u64>,
-    /// Whether a completed RDMA write counts as the peer's vote (decision 23); false unless this
-    /// replica is the leader.
+    /// Whether a completed RDMA write counts as the peer's vote; false unless this replica is the
+    /// leader.
     pub passive: bool,
     /// Ballot and slot of the peer's newest durable vote.
     pub vote: (Ballot, Slot),

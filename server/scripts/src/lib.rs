@@ -5,7 +5,7 @@
 //! that the script calls. This crate knows nothing about users or the command table.
 //!
 //! It is a separate crate because Luau is written in C++. A server built without the `scripts`
-//! feature needs no C++ compiler (see `docs/internals/decisions/0032-scripts-on-the-leader.md`).
+//! feature needs no C++ compiler (see `docs/internals/design.md`).
 #![forbid(unsafe_code)]
 
 mod confinement;

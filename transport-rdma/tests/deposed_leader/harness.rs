@@ -1,9 +1,9 @@
 //! Tests that when a deposed leader keeps writing, the next leader learns about every record that
 //! the old one counted as accepted.
 //!
-//! With passive followers, a completed write counts as a vote
-//! (`docs/internals/decisions/0023-passive-followers.md`). Every record whose write completed must
-//! therefore be included in the promise that the ring's owner sends to the next leader.
+//! With passive followers, a completed write counts as a vote (`docs/internals/design.md`). Every
+//! record whose write completed must therefore be included in the promise that the ring's owner
+//! sends to the next leader.
 //!
 //! In each round, a writer continuously ships records into the owner's ring and counts the
 //! completions. At a random moment, the owner revokes the grant for the epoch, reads the ring to

@@ -3,7 +3,7 @@
 //! A script is forwarded to the leader like any other write. The leader's `Runner` executes it in a
 //! child process before it is committed, and only the script's writes and its reply go into the
 //! log. Other replicas never run the script, and it is not run again after a restart. See
-//! `docs/internals/decisions/0032-scripts-on-the-leader.md` for the reasons.
+//! `docs/internals/design.md` for the reasons.
 
 #[cfg(feature = "scripts")]
 mod runner;

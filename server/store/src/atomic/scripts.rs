@@ -1,6 +1,5 @@
 //! The store's side of Lua scripts. The leader runs each script before it is committed, and the log
-//! contains only the script's effects (see
-//! `docs/internals/decisions/0032-scripts-on-the-leader.md`).
+//! contains only the script's effects (see `docs/internals/design.md`).
 //!
 //! [`Store::resolve`] executes a batch on the leader's state, turns each script into a
 //! [`Command::Effects`], and then rolls everything back. The interpreter is supplied by the caller.

@@ -4,10 +4,9 @@
 //!
 //! A key must expire at the same slot on every replica, or their states would diverge. Expiry
 //! therefore depends only on the log, and reads ignore the local clock. The leader stamps each
-//! batch with a time in milliseconds that never decreases (see
-//! `docs/internals/decisions/0028-replicated-time.md`). Before a batch's commands run, every key
-//! whose deadline is at or before that timestamp expires. If a deadline passes while there are no
-//! commands, the leader proposes an empty batch, called a tick.
+//! batch with a time in milliseconds that never decreases (see `docs/internals/design.md`). Before
+//! a batch's commands run, every key whose deadline is at or before that timestamp expires. If a
+//! deadline passes while there are no commands, the leader proposes an empty batch, called a tick.
 //!
 //! The downside is that a key stays readable until the next batch or tick is applied, which is
 //! about one commit latency after its deadline. Each tick also uses a slot, and nothing expires
