@@ -7,7 +7,9 @@ mod admin;
 mod applications;
 mod client;
 mod client_cluster;
+mod client_promises;
 mod client_secrets;
+mod events;
 mod faults;
 #[cfg(feature = "typed")]
 mod formats;
@@ -19,6 +21,7 @@ mod optional_methods;
 mod panic;
 mod passive;
 mod recovery;
+mod sessions;
 mod storage;
 mod tcp;
 #[cfg(feature = "tls")]
@@ -28,6 +31,7 @@ mod transports;
 mod typed;
 #[cfg(feature = "typed")]
 mod upgrade;
+mod venue;
 mod versions;
 
 /// Creates the cluster through `replica` once all members are running, unless it already exists.

@@ -198,3 +198,28 @@ fn renewal_that_peers_reject_is_reported() {
     volumes[1].swap(issue(&old, host(1), end), &both);
     until("no problem", || replicas[0].status().problem.is_none());
 }
+
+// Rule S19.
+#[test]
+fn session_has_the_certificates_name() {
+    let ca = authority("ca");
+    let own = Volume::new(issue(&ca, "127.0.0.1", now() + YEAR), &ca.pem());
+    let builder = builder(1, &["127.0.0.1:0".into()]).clients("127.0.0.1:0").tls(own.tls());
+    let replica = builder.start(crate::venue::Reporter(1)).inspect(crate::init).unwrap();
+
+    for (common_name, principal) in [(Some("desk 7"), "desk 7"), (None, "gateway.example")] {
+        let mut params = CertificateParams::new(["gateway.example".to_owned()]).unwrap();
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        common_name.inspect(|name| params.distinguished_name.push(DnType::CommonName, *name));
+        let key = KeyPair::generate().unwrap();
+        let identity = [params.signed_by(&key, &ca).unwrap().pem(), key.serialize_pem()];
+        let (volume, address) = (Volume::new(identity, &ca.pem()), replica.clients_address());
+        let mut options = ClientOptions::new([address.unwrap().to_string()]);
+        options.tls_files = Some(volume.client_tls());
+
+        let opening = Client::with_options(options).unwrap().open_session("a", TIMEOUT);
+        let before = quorate::Slot(opening.wait().unwrap().slot().0 - 1);
+        let mut feed = replica.handle().subscribe_to("sessions", quorate::Position::after(before));
+        assert_eq!(crate::venue::take(&mut feed, 1), [format!("a opened by {principal}")]);
+    }
+}

@@ -313,11 +313,12 @@ async fn greet(accepted: Accepted, login: LoginFlag, port: Arc<Port>, spawner: S
     };
     login.set(true);
     port.share.traffic.on_accepted();
-    spawner.spawn_connection(async move {
+    spawner.clone().spawn_connection(async move {
         // A client may disconnect at any time.
         let _ = serve(greeting, &port).await;
         port.share.traffic.on_closed();
-        drop(place);
+        // The balancer counts the references to each runtime.
+        drop((place, spawner));
     });
 }
 

@@ -18,6 +18,9 @@ const RENEWAL_INTERVAL_MAX: Nanos = Nanos::from_millis(1_000);
 /// Renewals don't wait for each other, since their outcomes may be stuck behind a large reply.
 const RENEWALS_IN_FLIGHT_MAX: usize = 64;
 
+/// How long a client that is closing tries to end its sessions, which would otherwise expire.
+const FAREWELL: Nanos = Nanos::from_millis(1_000);
+
 /// What a [`super::Session`] asks for, other than commands.
 #[derive(Debug)]
 pub(super) enum NamedRequest {
@@ -174,6 +177,9 @@ impl NamedSessions {
     pub(super) fn close_all(&mut self, now: Nanos) {
         self.failure = None;
         for session in self.sessions.values_mut() {
+            if session.closers.is_empty() {
+                session.terms.timeout = session.terms.timeout.min(FAREWELL);
+            }
             session.begin_closing(now);
             session.settle(now);
         }
@@ -306,6 +312,7 @@ impl NamedSession {
             Phase::Probing => self.fail_opening(Failure::Rejected(stopped)),
             Phase::Opening(_) => self.abandon_opening(stopped, now),
             Phase::Open => self.phase = Phase::Draining,
+            Phase::Closing(_) => self.phase = Phase::Closing(now + self.terms.timeout),
             _ => {}
         }
     }

@@ -142,7 +142,7 @@ fn client_port_is_counted() {
     wait("its end", || shows(&replica.metrics(), &["quorate_client_connections 0"]));
 
     let stranger = connect("a secret that was rotated");
-    let _waiting = stranger.with_timeout(quorate_rig::TIMEOUT).propose(b"add");
+    let _waiting = stranger.with_timeout(quorate_rig::TIMEOUT).barrier();
     wait("the lockout", || shows(&replica.metrics(), &["quorate_clients_locked_out 1"]));
     let reason = replica.status().unhealthy_reason();
     assert!(reason.contains("a different client secret"), "{reason}");

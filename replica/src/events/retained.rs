@@ -31,8 +31,8 @@ pub(super) struct Page {
 /// The newest events, and what is needed to tell whether a subscriber has missed older ones.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Retained {
-    /// The ID and the first slot of each cluster's part of the history. It is empty until the
-    /// protocol has events.
+    /// The ID of each cluster's part of the history, and the slot of the last event before it. It
+    /// is empty until the protocol has events.
     eras: Vec<(u64, Slot)>,
     /// The last dropped event of each topic, by the hash of its name. A subscriber of a quiet topic
     /// has missed nothing, however many events of other topics were dropped.
@@ -59,8 +59,11 @@ impl Retained {
         self.eras.last().map(|(era, _)| *era)
     }
 
-    pub(super) fn begin_era(&mut self, id: u64, first: Slot) {
-        self.eras.push((id.max(1), first));
+    pub(super) fn begin_era(&mut self, id: u64) {
+        // The newest event is always retained.
+        let block = self.pages.back().and_then(|page| page.blocks.last());
+        let last = block.and_then(|block| last_place(pairs(block).last()?.1));
+        self.eras.push((id.max(1), last.unwrap_or_default().0));
     }
 
     /// Whether this replica knows the history that `position` is from.
@@ -72,10 +75,10 @@ impl Retained {
     pub(super) fn check(&self, topic: &[u8], after: Position) -> Result<(), Reason> {
         let era = self.era().unwrap_or_default();
         let mut successions = self.eras.iter().zip(self.eras.iter().skip(1));
-        if let Some((_, &(_, first))) = successions.find(|((old, _), _)| *old == after.era)
-            && after.slot() >= first
+        if let Some((_, &(_, shared))) = successions.find(|((old, _), _)| *old == after.era)
+            && after.slot() > shared
         {
-            let resume = Position { era, ..Position::after(Slot(first.0 - 1)) };
+            let resume = Position { era, ..Position::after(shared) };
             return Err(Reason::EventsUndone { resume });
         }
 
@@ -119,15 +122,15 @@ impl Retained {
     /// Appends everything but the events. Little endian:
     ///
     /// ```text
-    /// count u32, count * (era u64, first slot u64)
+    /// count u32, count * (era u64, slot of the last event before it u64)
     /// floor: slot u64, index u32
     /// (hash of a topic u64, slot u64, index u32)*
     /// ```
     pub(crate) fn put_head(&self, out: &mut BytesMut) {
         out.put_u32_le(self.eras.len() as u32);
-        for (era, first) in &self.eras {
+        for (era, slot) in &self.eras {
             out.put_u64_le(*era);
-            out.put_u64_le(first.0);
+            out.put_u64_le(slot.0);
         }
         self.floor.put(out);
         for (hash, place) in &*self.marks {
@@ -140,8 +143,8 @@ impl Retained {
     pub(crate) fn decode_head(mut bytes: Bytes) -> Option<Self> {
         let mut retained = Self::default();
         for _ in 0..bytes.try_get_u32_le().ok()? {
-            let (era, first) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
-            retained.eras.push((era, Slot(first.max(1))));
+            let (era, slot) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+            retained.eras.push((era, Slot(slot)));
         }
         retained.floor = Place::take(&mut bytes)?;
         let marks = Arc::make_mut(&mut retained.marks);

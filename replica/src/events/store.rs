@@ -14,7 +14,6 @@ use crate::client::outcome::{Failure, Reason};
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use parking_lot::Mutex;
-use quorate_consensus::Slot;
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -124,10 +123,10 @@ impl EventStore {
         self.with(|index, _| index.bytes_max = index.bytes_max.max(index.retained.bytes()));
     }
 
-    /// The history that `id` identifies begins with slot `first` (rule E3).
-    pub(crate) fn begin_era(&self, id: u64, first: Slot) {
+    /// The events from now on belong to the history that `id` identifies (rule E3).
+    pub(crate) fn begin_era(&self, id: u64) {
         self.with(|index, woken| {
-            index.retained.begin_era(id, first);
+            index.retained.begin_era(id);
             index.wake_all(woken);
         });
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 fn store(bytes_max: usize) -> Arc<EventStore> {
     let store = EventStore::new(bytes_max);
-    store.begin_era(7, Slot(1));
+    store.begin_era(7);
     store.set_condition(Condition::CaughtUp);
     store
 }
@@ -86,8 +86,8 @@ fn position_from_another_history_is_refused() {
     emit(&old, 1, &[("a", "kept")]);
     restored.restore(old.retained());
     emit(&old, 2, &[("a", "lost")]);
-    restored.begin_era(8, Slot(2));
-    emit(&restored, 2, &[("a", "new")]);
+    restored.begin_era(8);
+    emit(&restored, 4, &[("a", "new")]);
 
     let mut reader = feed(&old, "a", Position::START);
     let [kept, lost] = [(); 2].map(|()| reader.try_next().unwrap().unwrap().position);

@@ -14,11 +14,11 @@ use std::io;
 impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     /// Switches to the rules of [`quorate_consensus::PROTOCOL_SESSIONS`] (rule V9).
     #[inline]
-    pub(super) fn extend(&mut self, slot: Slot) {
+    pub(super) fn extend(&mut self) {
         if !self.sessions.is_extended() {
             self.sessions.extend();
             // The digest covers random session IDs, so no other cluster has the same one.
-            self.events.begin_era(self.digest, slot);
+            self.events.begin_era(self.digest);
         }
     }
 

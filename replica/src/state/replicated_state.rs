@@ -293,7 +293,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         {
             self.activate(&configuration);
             if configuration.protocol >= PROTOCOL_SESSIONS {
-                self.extend(slot);
+                self.extend();
             }
             self.configuration = Some((slot, configuration));
         }
@@ -326,7 +326,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
 
         let stamp = Stamp::from_bytes(*stamp);
         if stamp.fraction_ns.is_some() {
-            self.extend(slot);
+            self.extend();
         }
         let has_advanced = stamp.ms > self.time_ms;
         (self.time_ms, self.fraction_ns) =
@@ -459,7 +459,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
                 self.entered = cluster;
                 self.sessions.enter_new_cluster();
                 if self.sessions.is_extended() {
-                    self.events.begin_era(cluster, slot);
+                    self.events.begin_era(cluster);
                 }
                 let context = self.context(slot, self.time_ms);
                 self.machine.methods_mut().enter_new_cluster(&context)?;
