@@ -335,3 +335,8 @@ pub mod transport {
 #[cfg(all(doctest, feature = "tcp"))]
 #[doc = include_str!("../../docs/library/reads.md")]
 struct ReadsPage;
+
+/// The same for the page on sessions and events.
+#[cfg(all(doctest, feature = "client", feature = "typed"))]
+#[doc = include_str!("../../docs/library/sessions.md")]
+struct SessionsPage;

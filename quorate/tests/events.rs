@@ -9,7 +9,7 @@ fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
 }
 
-// Rule E1.
+// Rule F1.
 #[test]
 fn feed_survives_a_failover() {
     let venue = Venue::new(3);
@@ -27,7 +27,7 @@ fn feed_survives_a_failover() {
     assert_eq!(take(&mut feed, 199), commands[1..]);
 }
 
-// Rule E2.
+// Rule F2.
 #[test]
 fn events_survive_a_restart() {
     let venue = Venue::new(1);
@@ -44,7 +44,7 @@ fn events_survive_a_restart() {
     assert_eq!(take(&mut venue.client().subscribe_to("commands", stored), 2), ["b", "c"]);
 }
 
-// Rule E3.
+// Rule F3.
 #[test]
 fn restore_keeps_events_and_reports_lost_ones() {
     let (venue, other) = (Venue::new(1), Venue::new(1));
@@ -67,7 +67,7 @@ fn restore_keeps_events_and_reports_lost_ones() {
     assert_eq!(first(&restored[0], "sessions", 2)[1], "a NewCluster");
 }
 
-// Rule E2.
+// Rule F2.
 #[test]
 fn stalled_feed_is_told_what_it_missed() {
     let venue = Venue::new(1);

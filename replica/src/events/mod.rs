@@ -1,5 +1,5 @@
-//! Events, from the state machine that emits them to the subscribers that receive them (rules E1 to
-//! E4).
+//! Events, from the state machine that emits them to the subscribers that receive them (rules F1 to
+//! F4).
 //!
 //! ```text
 //! Context::emit --> scope --> one block per slot --> EventStore --> Feed, or a client's connection

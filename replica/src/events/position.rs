@@ -34,7 +34,7 @@ impl Place {
 pub struct Position {
     pub(crate) place: Place,
     /// Identifies the history that the slot belongs to, because a restored cluster uses slots again
-    /// (rule E3). 0 matches any history.
+    /// (rule F3). 0 matches any history.
     pub(crate) era: u64,
 }
 

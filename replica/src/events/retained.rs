@@ -1,4 +1,4 @@
-//! [`Retained`], the newest events, as checkpoints store them (rule E2).
+//! [`Retained`], the newest events, as checkpoints store them (rule F2).
 
 use super::encoding::{last_place, pairs};
 use super::position::{Place, Position};

@@ -123,7 +123,7 @@ impl EventStore {
         self.with(|index, _| index.bytes_max = index.bytes_max.max(index.retained.bytes()));
     }
 
-    /// The events from now on belong to the history that `id` identifies (rule E3).
+    /// The events from now on belong to the history that `id` identifies (rule F3).
     pub(crate) fn begin_era(&self, id: u64) {
         self.with(|index, woken| {
             index.retained.begin_era(id);

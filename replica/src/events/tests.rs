@@ -34,7 +34,7 @@ fn drain(feed: &mut Feed) -> Vec<String> {
     std::iter::from_fn(next).collect()
 }
 
-// Rule E1.
+// Rule F1.
 #[test]
 fn feed_resumes_within_a_slot() {
     let store = store(1 << 20);
@@ -47,7 +47,7 @@ fn feed_resumes_within_a_slot() {
     assert_eq!(drain(&mut resumed), ["3"]);
 }
 
-// Rule E2.
+// Rule F2.
 #[test]
 fn only_a_real_loss_is_reported() {
     let store = store(4_000);
@@ -79,7 +79,7 @@ fn slot_above_the_limit_is_delivered() {
     assert_eq!(drain(&mut feed(&store, "a", Position::START)), [&payload[..]; 5]);
 }
 
-// Rule E3.
+// Rule F3.
 #[test]
 fn position_from_another_history_is_refused() {
     let (old, restored) = (store(1 << 20), store(1 << 20));
@@ -99,7 +99,7 @@ fn position_from_another_history_is_refused() {
     assert_eq!(foreign, Err(Failure::Rejected(Reason::ForeignPosition)));
 }
 
-// Rule E4.
+// Rule F4.
 #[test]
 fn unverified_replay_serves_nothing() {
     let store = store(1 << 20);

@@ -466,7 +466,7 @@ impl Parts {
         self.log_failed_requests(expired_reads);
     }
 
-    /// Decides whether subscribers may read this replica's events (rule E4).
+    /// Decides whether subscribers may read this replica's events (rule F4).
     fn inform_subscribers(&mut self, failure: Option<&Reason>, core: Option<&Paxos>) {
         let condition = match (failure, core) {
             (Some(reason), _) => Condition::Failed(reason.clone()),

@@ -68,7 +68,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         }
     }
 
-    /// Adds the slot's events to the digest and to the store (rule E1).
+    /// Adds the slot's events to the digest and to the store (rule F1).
     #[inline]
     pub(super) fn publish_events(&mut self, scope: &Scope, slot: Slot) {
         let encode = |emitted: &[u8]| {
