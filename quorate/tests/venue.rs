@@ -9,8 +9,8 @@ use std::io::{self, Read};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Emits each command to the topic `commands`, and each change of a session to `sessions`. A command
-/// is answered with its slot and its time. A query is answered with the replica's ID.
+/// Emits each command to the topic `commands`, and each change of a session to `sessions`. A
+/// command is answered with its slot and its time. A query is answered with the replica's ID.
 pub(crate) struct Reporter(pub(crate) u16);
 
 impl StateMachine for Reporter {

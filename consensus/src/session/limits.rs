@@ -1,8 +1,8 @@
 //! Bounds the number of sessions and the size of their replies (rule S7).
 //!
 //! A client that dies leaves its session and its last replies behind, and the table cannot tell it
-//! from one that is failing over. The limits therefore only take from sessions that have been silent
-//! the longest, and never from a replica or a named session to make room for another.
+//! from one that is failing over. The limits therefore only take from sessions that have been
+//! silent the longest, and never from a replica or a named session to make room for another.
 //!
 //! Entries from before [`PROTOCOL_SESSIONS`](crate::PROTOCOL_SESSIONS) were applied with lower
 //! limits that protected nobody. A replay has to reproduce their results, so both sets are here.

@@ -198,8 +198,8 @@ impl Client {
         self.shared.queue.applied_slot()
     }
 
-    /// Opens a [`Session`] that the state machine can see, and ends any earlier one with this `name`,
-    /// in whichever process.
+    /// Opens a [`Session`] that the state machine can see, and ends any earlier one with this
+    /// `name`, in whichever process.
     ///
     /// The client renews the session in the background. If your process dies, freezes or loses its
     /// network for `ttl`, the session ends. The name can have up to 256 bytes, and `ttl` must be at
@@ -209,7 +209,8 @@ impl Client {
         Session::open(self.clone(), name, ttl)
     }
 
-    /// Subscribes to the [events](crate::Context::emit) of `topic` that follow the position `after`.
+    /// Subscribes to the [events](crate::Context::emit) of `topic` that follow the position
+    /// `after`.
     ///
     /// Pass [`Position::START`] for all events, or a position that you have stored. For the events
     /// from now on, wait for a [barrier](Client::barrier), and pass [`Position::after`] with the
@@ -235,8 +236,8 @@ impl Client {
 
     /// Closes the client, with all of its clones, sessions and feeds. Later requests are rejected.
     ///
-    /// Resolves when every outstanding command has its outcome, which takes at most its timeout, and
-    /// the sessions have ended. Fails if one of those commands has failed.
+    /// Resolves when every outstanding command has its outcome, which takes at most its timeout,
+    /// and the sessions have ended. Fails if one of those commands has failed.
     #[must_use]
     pub fn close(&self) -> Pending<()> {
         self.shared.queue.close()

@@ -10,8 +10,8 @@ use quorate_consensus::{Nanos, Slot, prng};
 use quorate_replica::{Failure, GroupOutcome, Reason, Responder};
 use std::collections::BTreeMap;
 
-/// A session is renewed this often per time to live. A client that loses one renewal, and then finds
-/// one more replica dead, is still in time.
+/// A session is renewed this often per time to live. A client that loses one renewal, and then
+/// finds one more replica dead, is still in time.
 const RENEWALS_PER_TTL: u64 = 4;
 /// A renewal also tells an idle client that its session has ended, so it is never rarer than this.
 const RENEWAL_INTERVAL_MAX: Nanos = Nanos::from_millis(1_000);

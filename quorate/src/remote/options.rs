@@ -3,8 +3,8 @@
 use quorate_consensus::Nanos;
 use std::time::Duration;
 
-/// The replica that a [`Client`](crate::Client) wants to be connected to. It moves there whenever it
-/// can, even while requests are in flight.
+/// The replica that a [`Client`](crate::Client) wants to be connected to. It moves there whenever
+/// it can, even while requests are in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Prefer {

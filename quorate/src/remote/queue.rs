@@ -1,7 +1,8 @@
 //! [`Queue`], through which callers reach their client's state.
 //!
 //! As with a `Handle`, the newest batch is *open*: a request with the same terms is written behind
-//! it and joins it. There is no timer, so a lone request never waits, and batches grow with the load.
+//! it and joins it. There is no timer, so a lone request never waits, and batches grow with the
+//! load.
 
 use super::batch::{Batch, Quota, Terms};
 use super::feeds::FeedRequest;
@@ -156,8 +157,8 @@ impl Queue {
 }
 
 impl Inner {
-    /// The newest batch of `lane`, if `content` can join it without overtaking a request that it has
-    /// to follow.
+    /// The newest batch of `lane`, if `content` can join it without overtaking a request that it
+    /// has to follow.
     #[inline]
     fn open_batch(&mut self, lane: Lane, terms: &Terms, content: &[u8]) -> Option<&mut Batch> {
         for request in self.requests.iter_mut().rev().take(OPEN_BATCHES_MAX) {

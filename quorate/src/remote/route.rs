@@ -7,8 +7,9 @@ use quorate_replica::Reason;
 
 /// Delay before starting over after all addresses have failed.
 const ROUND_PAUSE: Nanos = Nanos::from_millis(50);
-/// Minimum time between two attempts to move to a better replica. It grows with each failed attempt,
-/// because that replica may be unreachable from this client and requests stall during every attempt.
+/// Minimum time between two attempts to move to a better replica. It grows with each failed
+/// attempt, because that replica may be unreachable from this client and requests stall during
+/// every attempt.
 const MOVE_INTERVAL: Nanos = Nanos::from_millis(1_000);
 const MOVE_INTERVAL_MAX: Nanos = Nanos::from_millis(300_000);
 /// The maximum for [`Prefer::Given`], whose replica is more often restarting than unreachable.

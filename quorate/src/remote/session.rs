@@ -75,8 +75,9 @@ impl Session {
         Opening { pending, session: Some(session), kind: PhantomData }
     }
 
-    /// The [ID](crate::session::SessionInfo::id) that the state machine sees. It is higher than that
-    /// of every earlier session, so other systems can use it to fence off a former holder of a lock.
+    /// The [ID](crate::session::SessionInfo::id) that the state machine sees. It is higher than
+    /// that of every earlier session, so other systems can use it to fence off a former holder of a
+    /// lock.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
@@ -133,8 +134,9 @@ impl Session {
 
     /// Resolves when the client learns that the session has ended, or stops renewing it.
     ///
-    /// A client that cannot reach the cluster learns nothing, although its session may have expired.
-    /// To protect another system from such a client, have that system check the [ID](Session::id).
+    /// A client that cannot reach the cluster learns nothing, although its session may have
+    /// expired. To protect another system from such a client, have that system check the
+    /// [ID](Session::id).
     #[must_use]
     pub fn ended(&self) -> Pending<Ended> {
         self.ask(NamedRequest::AwaitEnd)
@@ -178,7 +180,8 @@ impl<S: From<Session>> Opening<S> {
     /// Blocks the current thread until the session is open.
     ///
     /// # Errors
-    /// After [`Failure::Unknown`], an earlier session of this name may have been ended all the same.
+    /// After [`Failure::Unknown`], an earlier session of this name may have been ended all the
+    /// same.
     ///
     /// # Panics
     /// Panics inside an async runtime, like all blocking calls.

@@ -237,8 +237,8 @@ impl ClientState {
         self.within_ttl(CONNECT_TIMEOUT).max(CONNECT_TIMEOUT_MIN)
     }
 
-    /// Shortens a `timeout` so that the named sessions can still be renewed through another replica,
-    /// unless the cluster is too slow for that anyway.
+    /// Shortens a `timeout` so that the named sessions can still be renewed through another
+    /// replica, unless the cluster is too slow for that anyway.
     fn within_ttl(&self, timeout: Nanos) -> Nanos {
         let usual = self.latency + self.latency;
         self.named.patience().map_or(timeout, |patience| patience.max(usual).min(timeout))
@@ -400,8 +400,8 @@ impl ClientState {
         Some(self.received_at + self.election_timeout.max(waited + Nanos(waited.0 / 8)))
     }
 
-    /// Returns the address of another replica, if it is time to ask it who leads. Connect to it, and
-    /// pass its welcome to [`ClientState::on_scouted`].
+    /// Returns the address of another replica, if it is time to ask it who leads. Connect to it,
+    /// and pass its welcome to [`ClientState::on_scouted`].
     pub fn poll_scout(&mut self, now: Nanos) -> Option<String> {
         self.scout_due().filter(|at| now >= *at)?;
         let address = self.route.scout_address(self.scouted.1)?.to_owned();

@@ -226,7 +226,8 @@ impl<M> TypedContext<M> {
     /// have one type, which you pass to [`TypedClient::subscribe_to`].
     ///
     /// # Panics
-    /// Same as [`Context::emit`], and if the type uses a serde feature that postcard doesn't support.
+    /// Same as [`Context::emit`], and if the type uses a serde feature that postcard doesn't
+    /// support.
     pub fn emit<E: Serialize + ?Sized>(&self, topic: &str, event: &E) {
         // Most events fit here, and then need no allocation.
         match postcard::to_slice(event, &mut [0; 256]) {

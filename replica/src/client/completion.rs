@@ -250,8 +250,8 @@ impl Completer {
         self.callers.clone().filter(is_gone).count() as u32
     }
 
-    /// Sends the replies from `slot`, as items. If this returns a [`Relay`], drop it soon to wake any callers
-    /// that are still waiting.
+    /// Sends the replies from `slot`, as items. If this returns a [`Relay`], drop it soon to wake
+    /// any callers that are still waiting.
     #[must_use]
     pub fn reply(mut self, items: Bytes, slot: Slot) -> Option<Relay> {
         let replies = BatchReplies::new(items, self.callers(), slot);

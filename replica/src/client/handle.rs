@@ -393,7 +393,8 @@ impl Handle {
         })
     }
 
-    /// Subscribes to the [events](crate::Context::emit) of `topic` that follow the position `after`.
+    /// Subscribes to the [events](crate::Context::emit) of `topic` that follow the position
+    /// `after`.
     ///
     /// Pass [`Position::START`] for all events, or a position that you have stored. For the events
     /// from now on, wait for a [barrier](Handle::barrier), and pass [`Position::after`] with the

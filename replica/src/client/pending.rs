@@ -97,11 +97,11 @@ impl Pending {
         Self::batched(Ok(completer.add_caller())).single()
     }
 
-    /// Also returns the slot of the outcome: the one that has applied the command, or the newest one
-    /// that the query has seen. After a retry, a command's slot may be a later one.
+    /// Also returns the slot of the outcome: the one that has applied the command, or the newest
+    /// one that the query has seen. After a retry, a command's slot may be a later one.
     ///
-    /// A read with [`Consistency::AtLeast`](crate::Consistency::AtLeast) and this slot sees no older
-    /// state, on whichever replica it runs.
+    /// A read with [`Consistency::AtLeast`](crate::Consistency::AtLeast) and this slot sees no
+    /// older state, on whichever replica it runs.
     #[must_use]
     pub fn with_slot(self) -> PendingWithSlot {
         PendingWithSlot(self)

@@ -171,8 +171,8 @@ impl Queries {
         Self { count: 0, items: Bytes::new(), are_separate: false, reply }
     }
 
-    /// Removes the first `count` queries, and returns them with their callers. Returns `None` unless
-    /// other callers remain.
+    /// Removes the first `count` queries, and returns them with their callers. Returns `None`
+    /// unless other callers remain.
     pub(crate) fn split_to(&mut self, count: u32) -> Option<Self> {
         let Reader::Replies(callers) = &mut self.reply else { return None };
         if count >= callers.callers() {

@@ -77,10 +77,10 @@ pub trait EventSource: Debug + Send + Sync {
 /// Receives each event of one topic exactly once and in order. Created by `subscribe_to`, on a
 /// [`Handle`](crate::Handle::subscribe_to) or a `Client`.
 ///
-/// A feed waits through elections and outages, and a client's feed moves to another replica when its
-/// client does. The cluster never waits for a feed. If you fall so far behind that your next event is
-/// no longer retained, the feed fails with [`Reason::EventsTrimmed`]. It never skips events, so that
-/// error stays until you subscribe again.
+/// A feed waits through elections and outages, and a client's feed moves to another replica when
+/// its client does. The cluster never waits for a feed. If you fall so far behind that your next
+/// event is no longer retained, the feed fails with [`Reason::EventsTrimmed`]. It never skips
+/// events, so that error stays until you subscribe again.
 #[derive(Debug)]
 pub struct Feed {
     source: Box<dyn EventSource>,
@@ -105,8 +105,8 @@ impl Feed {
     /// future.
     ///
     /// # Errors
-    /// [`Reason::EventsTrimmed`], [`Reason::EventsUndone`] and [`Reason::ForeignPosition`] mean that
-    /// the feed cannot go on from its position. A handle's feed also fails if its replica has
+    /// [`Reason::EventsTrimmed`], [`Reason::EventsUndone`] and [`Reason::ForeignPosition`] mean
+    /// that the feed cannot go on from its position. A handle's feed also fails if its replica has
     /// stopped or failed, and a client's feed if the client is closed.
     pub async fn next(&mut self) -> Result<Event, Failure> {
         poll_fn(|context| self.poll_next(context)).await

@@ -42,8 +42,8 @@ impl Position {
     /// The position before the first event.
     pub const START: Self = Self { place: Place(Slot::ZERO, 0), era: 0 };
 
-    /// The position after all events of `slot`. Use it with the slot of a reply or a view, to follow
-    /// the changes since then.
+    /// The position after all events of `slot`. Use it with the slot of a reply or a view, to
+    /// follow the changes since then.
     #[must_use]
     pub const fn after(slot: Slot) -> Self {
         Self { place: Place(slot, u32::MAX), era: 0 }

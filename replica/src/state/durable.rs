@@ -80,8 +80,8 @@ pub trait DurableStateMachine: Send + 'static {
     /// not have to be durable yet.
     ///
     /// Treat the position as opaque bytes. It contains the applied slot, the sessions, the
-    /// replies that clients have not acknowledged yet, and the retained events. Without events it is
-    /// usually a few hundred bytes. Large replies can make it up to 400 MiB.
+    /// replies that clients have not acknowledged yet, and the retained events. Without events it
+    /// is usually a few hundred bytes. Large replies can make it up to 400 MiB.
     ///
     /// # Errors
     /// Return an error if the storage fails.

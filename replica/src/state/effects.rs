@@ -1,7 +1,7 @@
 //! Carries out what a slot means for named sessions and subscribers, after its last command.
 //!
-//! The state machine's callbacks come here rather than between the commands, so that nothing changes
-//! the state between the commands that a leader has resolved (rule S13).
+//! The state machine's callbacks come here rather than between the commands, so that nothing
+//! changes the state between the commands that a leader has resolved (rule S13).
 
 use super::replicated_state::{Outcomes, ReplicatedState};
 use super::scope::{Scope, SessionRequest};

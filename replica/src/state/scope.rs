@@ -2,9 +2,9 @@
 //!
 //! # Why the scope belongs to the thread
 //!
-//! A [`Context`] is plain data. Wrappers copy it and change its fields, and unit tests write one out.
-//! A reference to the replica inside it would rule out all of that. The replica runs one call at a
-//! time on a thread, so the thread holds the rest, as it does for `tracing`'s current span.
+//! A [`Context`] is plain data. Wrappers copy it and change its fields, and unit tests write one
+//! out. A reference to the replica inside it would rule out all of that. The replica runs one call
+//! at a time on a thread, so the thread holds the rest, as it does for `tracing`'s current span.
 
 use crate::events::encoding::pairs;
 use crate::state::state_machine::Context;
@@ -68,8 +68,8 @@ pub enum SessionRequest {
 }
 
 impl Context {
-    /// Like [`Context::time_ms`], in nanoseconds. All commands of a batch have the same time, and it
-    /// never decreases from one batch to the next. For a query it has whole milliseconds.
+    /// Like [`Context::time_ms`], in nanoseconds. All commands of a batch have the same time, and
+    /// it never decreases from one batch to the next. For a query it has whole milliseconds.
     #[must_use]
     pub fn time_ns(&self) -> u64 {
         let fraction_ns = FLAGS.with(|flags| flags.fraction_ns.get());
@@ -107,8 +107,8 @@ impl Context {
     /// gives you a lease that outages don't expire: unless you call this again within `ttl`, the
     /// session ends, and [`session_ended`](crate::StateMachine::session_ended) is called.
     ///
-    /// It takes effect at the end of the slot, before any session expires. Such sessions share their
-    /// names and their limit with those of clients, but they survive a restore.
+    /// It takes effect at the end of the slot, before any session expires. Such sessions share
+    /// their names and their limit with those of clients, but they survive a restore.
     ///
     /// # Panics
     /// Same as [`Context::emit`].

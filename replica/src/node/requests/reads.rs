@@ -94,8 +94,8 @@ pub(crate) struct ReadTask {
 }
 
 impl ReadTask {
-    /// Answers reads from `state`, which is at `slot`, until the time slice or this iteration's reply
-    /// budget is used up. `clock` returns the current time, or `None` in a simulation.
+    /// Answers reads from `state`, which is at `slot`, until the time slice or this iteration's
+    /// reply budget is used up. `clock` returns the current time, or `None` in a simulation.
     pub(crate) fn run<S>(
         &mut self,
         clock: impl Fn() -> Option<Nanos>,
