@@ -136,6 +136,10 @@ fn contents_of_log_entries_have_the_recorded_format() {
     let mut stored_session = BytesMut::new();
     sessions.put_next(0, &mut stored_session).unwrap();
 
+    let open_named = |principal| {
+        OpenNamed { session: 1, ttl_ms: 2, after: Slot(3), name: "name", principal }.to_group()
+    };
+
     let encodings = [
         header.freeze(),
         SessionCommand::Open { session: 1, owner: 2, idle_ms: 0 }.to_group(),
@@ -154,6 +158,10 @@ fn contents_of_log_entries_have_the_recorded_format() {
         changing.encode(),
         stored_session.freeze(),
         SessionCommand::Open { session: 1, owner: 2, idle_ms: session::EPOCH_IDLE_MS }.to_group(),
+        SessionCommand::Renew { session: 1, acknowledged_below: 2 }.to_group(),
+        open_named(None),
+        open_named(Some("principal")),
+        Bytes::copy_from_slice(&Stamp::from_nanos(1_800_000_000_123_456_789).to_bytes()),
     ];
     assert_recorded("entries.hex", encodings);
 }

@@ -450,7 +450,9 @@ fn malformed(what: &str) -> io::Error {
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
-    use quorate_consensus::batch::SessionCommand;
+    use crate::events::encoding::encode_block;
+    use crate::events::store::EventStore;
+    use quorate_consensus::batch::{OpenNamed, SessionCommand, put_item};
     use quorate_consensus::{Configuration, Incarnation, Member, NodeId};
 
     fn head() -> Head {
@@ -491,6 +493,33 @@ mod tests {
             StoredPosition { preamble, ballot: Ballot { round: 8, node: NodeId(2) } }.encode()
         });
         quorate_support::assert_recorded("positions.hex", positions);
+    }
+
+    #[test]
+    fn named_sessions_and_events_have_the_recorded_format() {
+        let mut preamble = Preamble { fraction_ns: 81, ..preamble(head(), 1) };
+        preamble.sessions.extend();
+        for session in [82, 83] {
+            let (after, principal) = (Slot(session), Some("principal"));
+            let open = OpenNamed { session, ttl_ms: 84, after, name: "name", principal };
+            preamble.sessions.open_named(Slot(session + 3), &open);
+        }
+        preamble.sessions.hold(Slot(87), "lease", 88);
+        while preamble.sessions.next_change().is_some() {}
+
+        let store = EventStore::new(1_000);
+        store.begin_era(89);
+        for slot in 90..110 {
+            let mut emitted = BytesMut::new();
+            [&b"topic"[..], b"payload"].iter().for_each(|item| put_item(&mut emitted, item));
+            store.append(encode_block(Slot(slot), &emitted, &mut BytesMut::new()), &mut Vec::new());
+        }
+        preamble.events = store.retained();
+
+        let ballot = Ballot { round: 8, node: NodeId(2) };
+        let position = StoredPosition { preamble, ballot }.encode();
+        assert_eq!(StoredPosition::decode(&position).unwrap().encode(), position);
+        quorate_support::assert_recorded("positions-with-events.hex", [position]);
     }
 
     fn image() -> Vec<u8> {
