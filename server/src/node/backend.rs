@@ -275,7 +275,10 @@ fn rejection(reason: Reason) -> SubmitError {
         | QuorumAtRisk { .. } | TimeNotReset | NotTransferred(_) | Trimmed { .. } | NotDiverged
         | NoCheckpoints | CheckpointFailed(_) | CheckpointUnreadable(_) | NotUpgraded { .. }
         | VersionsUnknown(_) | NewerVersionActive(_) | WrongCluster { .. } | Remote(_)
-        | InvalidAddress(_) | AddressTaken { .. } => {
+        | InvalidAddress(_) | AddressTaken { .. }
+        // The server uses neither named sessions nor events.
+        | SessionEnded(_) | InvalidSession(_) | EventsTrimmed { .. } | EventsUndone { .. }
+        | ForeignPosition | ProtocolTooOld => {
             SubmitError::Rejected(reason.to_string())
         }
 
