@@ -32,7 +32,8 @@ use crate::trace::{Word, trace};
 use crate::{Ballot, Entry, Message, Nanos, NodeId, PersistNumber, Settings, Slot, requires};
 use alloc::vec::Vec;
 
-/// How long a request should take. The source's other messages are queued behind the reply.
+/// How long a request should take beyond its round trip. The source's other messages are queued
+/// behind the reply.
 const REQUEST_TIME: Nanos = Nanos::from_millis(500);
 /// Size of the first request: two seconds at 1 Mbit/s.
 const FIRST_REQUEST_BYTES: usize = 256 << 10;
@@ -277,6 +278,7 @@ impl CatchUp {
         self.requested = Some(Request { source, first, deadline, is_sent: true });
         self.window.begin(state.now);
         let bytes_max = self.window.limit() as u32;
+        self.window.on_admitted(bytes_max as usize);
         state.outbox.send(source, Message::CatchUpRequest { first, bytes_max });
     }
 

@@ -263,7 +263,7 @@ impl Fetch {
     pub(crate) fn next_request(&mut self, need: Need, now: Nanos) -> Option<(NodeId, Message)> {
         let transfer = self.transfer.as_mut()?;
         transfer.extend_timeout(now);
-        let (id, blocks) = transfer.next_blocks()?;
+        let (id, blocks) = transfer.next_blocks(now)?;
         Some((
             transfer.source.node,
             request(need, Some((id, blocks.start)), blocks.end - blocks.start),
@@ -451,16 +451,24 @@ impl Transfer {
     }
 
     /// The next blocks to request, if the window has space for them.
-    fn next_blocks(&mut self) -> Option<(CheckpointId, Range<u64>)> {
+    fn next_blocks(&mut self, now: Nanos) -> Option<(CheckpointId, Range<u64>)> {
         let Progress { id, next, blocks } = self.progress?;
         let count = self.request_blocks();
         let requested = self.requested.as_mut()?;
         let wanted = requested.end..blocks.min(requested.end + count);
-        let fits = wanted.end - next <= (self.window.limit() / BLOCK_BYTES) as u64;
-        (fits && !wanted.is_empty()).then(|| {
-            requested.end = wanted.end;
-            (id, wanted)
-        })
+        if wanted.is_empty() {
+            return None;
+        }
+
+        let bytes = bytes_in(wanted.end - next) as usize;
+        if requested.end == next {
+            self.window.begin(now);
+        } else if bytes > self.window.limit() {
+            return None;
+        }
+        self.window.on_admitted(bytes);
+        requested.end = wanted.end;
+        Some((id, wanted))
     }
 
     /// Whether a reply continues the transfer. Replies to earlier requests may still arrive.

@@ -245,6 +245,7 @@ impl LocalSession {
         let submission = Submission { first: self.next_sequence, proposal, terms };
         self.next_sequence = submission.end();
         self.bytes += submission.window_bytes();
+        self.window.on_admitted(self.bytes);
         self.submissions.push_back(submission);
     }
 
@@ -540,6 +541,7 @@ impl LocalSession {
 
     pub(crate) fn on_opened(&mut self, now: Nanos) {
         if !std::mem::replace(&mut self.open, true) {
+            self.window.on_round_trip(now.since(self.progressed_at));
             self.on_answer(now);
         }
     }

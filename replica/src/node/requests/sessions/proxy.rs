@@ -173,6 +173,7 @@ impl SessionProxy {
         }
         self.arrivals += 1;
         self.bytes += window_bytes(group.header.count, bytes.len());
+        self.window.on_admitted(self.bytes);
         self.keys.insert(Key::of(group, self.arrivals), ());
         if is_renewal(&bytes) {
             self.due.push_front(self.arrivals);

@@ -10,8 +10,8 @@ const BYTES_MAX: usize = 32 << 20;
 const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Creates a flow control window for client commands. It only admits as much as can be answered
-/// within a fifth of the request timeout, so that an overloaded cluster does not work for callers
-/// that have already given up.
+/// within a round trip plus a fifth of the request timeout, so that an overloaded cluster does not
+/// work for callers that have already given up.
 pub(crate) fn command_window(request_timeout: Nanos) -> FlowWindow {
     let bytes = 16 * COMMAND_OVERHEAD_BYTES..=BYTES_MAX;
     FlowWindow::new(64 * COMMAND_OVERHEAD_BYTES, bytes, Nanos(request_timeout.0 / 5))
