@@ -31,7 +31,8 @@ pub(crate) struct Terms {
     /// How much of the time since then does not count, because a long command was running (rule
     /// S17) or the timeout was renewed.
     pub(crate) paused: Nanos,
-    /// By how much a sent command's timeout may still be renewed (rule S15).
+    /// By how much the timeout may still be renewed, once the command is sent (rule S15) or while
+    /// it waits behind others.
     pub(crate) renewable_ms: u32,
     /// See [`crate::Handle::for_relay`].
     pub(crate) is_relayed: bool,
@@ -280,8 +281,18 @@ impl Terms {
     /// Moves an expired deadline by one timeout, as far as that is allowed. Copies expire at the
     /// deadline, so short steps keep them from outliving a caller that leaves.
     pub(crate) fn renew(&mut self, now: Nanos) {
-        while self.renewable_ms > 0 && now >= self.deadline() {
-            let step_ms = (self.timeout.0 / 1_000_000).clamp(1, self.renewable_ms.into());
+        self.renew_after(self.timeout, now);
+    }
+
+    /// How much of the timeout a request may spend waiting to be admitted.
+    pub(crate) fn admission_timeout(&self) -> Nanos {
+        Nanos(self.timeout.0 / 2)
+    }
+
+    /// Restarts the timeout whenever `step` of it has passed, as far as that is allowed.
+    pub(crate) fn renew_after(&mut self, step: Nanos, now: Nanos) {
+        while self.renewable_ms > 0 && now >= self.arrived_at + self.paused + step {
+            let step_ms = (step.0 / 1_000_000).clamp(1, self.renewable_ms.into());
             self.renewable_ms -= step_ms as u32;
             self.pause(Nanos::from_millis(step_ms));
         }

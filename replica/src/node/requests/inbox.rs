@@ -293,7 +293,8 @@ impl Inbox {
     ///
     /// While the sessions are congested, a request expires after half of its timeout. If we
     /// admitted it later, it would only be sent to time out, and under overload that would happen
-    /// to every request.
+    /// to every request. A patient relay would only submit it again, at the back of the queue, so
+    /// its timeout is renewed instead and it keeps its place.
     pub(crate) fn expire(
         &mut self,
         expiry: &Expiry,
@@ -315,9 +316,15 @@ impl Inbox {
             }
         }
 
+        if is_congested && !expiry.is_outage {
+            for Request { terms, .. } in &mut self.writes {
+                terms.renew_after(terms.admission_timeout(), expiry.now);
+            }
+        }
+
         let verdict = |Request { terms, body }: &Request| {
             let waited = expiry.now.since(terms.arrived_at + terms.paused);
-            let is_late = is_congested && waited.0 >= terms.timeout.0 / 2;
+            let is_late = is_congested && waited >= terms.admission_timeout();
             // `ready` may have no deadline, so it must also end when its caller has gone.
             if matches!(body, Body::Operation(_)) && body.is_abandoned() {
                 return Some(Reason::TimedOut);
@@ -434,6 +441,26 @@ mod tests {
         let mut outcome = replica.propose(100, false).unwrap();
         replica.admit(&Conditions { failure: Some(Reason::Diverged), ..HEALTHY });
         assert_eq!(outcome.try_recv().unwrap(), Err(Failure::Rejected(Reason::Diverged)));
+    }
+
+    #[test]
+    fn patient_command_keeps_its_place() {
+        let mut replica = Replica::new();
+        let (proposal, mut patient) = fixtures::proposal(&["a"]);
+        let terms = Terms::new(Nanos::from_millis(100));
+        let terms = Terms { is_relayed: true, renewable_ms: 1_000, ..terms };
+        replica.push(Body::Proposal(proposal), terms).unwrap();
+        let mut hasty = replica.propose(100, false).unwrap();
+
+        let Replica { inbox, quota, sessions } = &mut replica;
+        let waiting = [49, 50, 1_049, 1_050].map(|ms| {
+            inbox.expire(&expiry(ms), true, quota, &mut sessions.callers);
+            inbox.len()
+        });
+        assert_eq!(waiting, [2, 1, 1, 0]);
+        for outcome in [&mut hasty, &mut patient] {
+            assert_eq!(outcome.try_recv().unwrap(), Err(Failure::Rejected(Reason::Busy)));
+        }
     }
 
     // Rule S16.
