@@ -144,6 +144,21 @@ impl LogOptions {
     }
 }
 
+/// The part of a log that must be readable once it is open. Recovery skips the segments that
+/// [`crate::Log::trim_keeping`] would remove with these arguments, but keeps their files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Needed {
+    /// The lowest slot that is needed.
+    pub first: Slot,
+    /// The least number of bytes at the end of the log that are needed.
+    pub tail_bytes: u64,
+}
+
+impl Needed {
+    /// The whole log.
+    pub const ALL: Self = Self { first: Slot::ZERO, tail_bytes: 0 };
+}
+
 /// A record of acceptor state. Promises and entries share one log, so that their order is durable
 /// too.
 pub type Record = quorate_consensus::Persist;
@@ -190,7 +205,7 @@ pub struct Recovered {
     pub commit_slot: Slot,
     /// Up to this slot, every entry in the log is the newest one that was written.
     pub intact_through: Slot,
-    /// The lowest slot in the log, or the one after `last_slot` if the log is empty.
+    /// The lowest slot that recovery has read, or the one after `last_slot` if there is none.
     pub first_slot: Slot,
     /// The highest slot that the log has ever contained, even if its record was lost or trimmed, or
     /// [`Slot::ZERO`] if there was none. Only [`crate::Log::mark_repaired`] lowers it.

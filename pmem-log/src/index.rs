@@ -133,6 +133,14 @@ impl Index {
         self.runs.insert(first.0, run);
     }
 
+    /// Adds all runs of an index of later records.
+    pub(crate) fn overlay(&mut self, newer: &Self) {
+        for (first, run) in &newer.runs {
+            self.carve(*first, run.last);
+            self.runs.insert(*first, *run);
+        }
+    }
+
     /// Whether a slot of the range is lost.
     pub(crate) fn is_corrupt(&self, first: Slot, last: Slot) -> bool {
         let runs = self.runs.range(..=last.0).rev();

@@ -59,6 +59,7 @@ mod boot;
 mod checkpoint;
 mod error;
 mod format;
+mod history;
 mod index;
 mod inspect;
 mod log;
@@ -78,8 +79,8 @@ mod sync;
 mod watermark;
 
 pub use api::{
-    Corruption, Diverged, Durability, End, Identity, LogOptions, LogStatistics, Lsn, Record,
-    Recovered, StorageBackend, UnknownStorageBackend,
+    Corruption, Diverged, Durability, End, Identity, LogOptions, LogStatistics, Lsn, Needed,
+    Record, Recovered, StorageBackend, UnknownStorageBackend,
 };
 pub use boot::Boot;
 pub use checkpoint::{
@@ -95,10 +96,10 @@ pub use inspect::{
 pub use log::Log;
 pub use log_reader::LogReader;
 pub use maintenance::Maintenance;
-pub use medium::{Area, FileMedium, MappedMedium, Medium, Profile, open_medium};
+pub use medium::{Area, DirectWriter, FileMedium, MappedMedium, Medium, Profile, open_medium};
 pub use new_log::NewLog;
 pub use scrub::ScrubPiece;
 pub use shutdowns::UnsafeShutdowns;
 pub use side_file::SideFile;
 pub use sync::executor::{SyncExecutor, SyncWorker};
-pub use sync::sync_thread::SyncSteps;
+pub use sync::sync_thread::{SyncDriver, SyncSteps};

@@ -1,29 +1,28 @@
-//! The log itself: opening, appending and flushing.
+//! The log itself: appending and flushing.
 
+mod history;
+mod open;
 mod properties;
 mod superblock;
 mod trim;
 
-use crate::api::{Durability, LogOptions, LogStatistics, Lsn, Record, Recovered};
-use crate::error::Failure;
-use crate::error::{LogError, OpenError};
+use crate::api::{Durability, LogStatistics, Lsn, Record};
+use crate::error::{Failure, LogError};
 use crate::format::{Geometry, Header, Kind, record_bytes};
 use crate::index::Index;
-use crate::maintenance::Maintenance;
-use crate::medium::{Area, Medium, open_medium};
-use crate::recovery::{self, Segment};
-use crate::segments::{SegmentAllocator, ZeroFill, segment_name};
+use crate::maintenance::MaintenanceThread;
+use crate::medium::{Area, Medium};
+use crate::recovery::Segment;
+use crate::segments::{SegmentAllocator, ZeroFill};
 use crate::side_file::SideFile;
-use crate::sync::executor::SyncExecutor;
 use crate::sync::group::{STAGED_BYTES_MAX, SyncGroup, WriteResult};
 use crate::sync::staging::Staging;
-use crate::sync::sync_thread::{Driver, SyncSteps, SyncThread};
-use crate::sync::worker::Wake;
+use crate::sync::sync_thread::SyncThread;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Ballot, Buggify, Entry, Incarnation, Slot, Value, ensures};
+use quorate_consensus::{Ballot, Buggify, Entry, Slot, Value, ensures};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 /// Without a sync thread, we only time one in this many flushes, because reading the clock twice
@@ -42,7 +41,14 @@ pub struct Log {
     /// In log order, never empty. Records are appended to the last one.
     pub(crate) segments: VecDeque<Segment>,
     pub(crate) index: Index,
+    /// The first slot of each leading segment that recovery has skipped.
+    skipped: VecDeque<Slot>,
+    /// Whether entries were read since the last group was submitted.
+    pub(crate) was_read: AtomicBool,
     writer: Writer,
+    maintenance: Option<MaintenanceThread>,
+    /// The offset in the last segment at which the allocator needs to hear of the log's progress.
+    milestone: u64,
     epoch: u32,
     /// The position after the last record.
     end: u64,
@@ -95,119 +101,6 @@ struct Grouped {
 }
 
 impl Log {
-    /// Opens the log in `options.directory`, formatting the directory if it is empty.
-    ///
-    /// If a new log is formatted, it gets the incarnation `fresh`. An existing log keeps its
-    /// segment size. `wake` is called on the sync thread whenever a sync finishes; backends without
-    /// a sync thread never call it.
-    ///
-    /// # Errors
-    /// See [`OpenError`].
-    pub fn open(
-        options: &LogOptions,
-        fresh: Incarnation,
-        wake: Arc<dyn Fn() + Send + Sync>,
-    ) -> Result<(Self, Recovered), OpenError> {
-        let medium = open_medium(options.medium, &options.directory)?;
-        Self::open_on(medium, options, fresh, wake)
-    }
-
-    /// Opens the log on `medium`. `options.directory` and `options.medium` are ignored.
-    ///
-    /// # Errors
-    /// Same as [`Log::open`].
-    pub fn open_on(
-        medium: Arc<dyn Medium>,
-        options: &LogOptions,
-        fresh: Incarnation,
-        wake: Arc<dyn Fn() + Send + Sync>,
-    ) -> Result<(Self, Recovered), OpenError> {
-        Self::open_by(medium, options, fresh, wake, Driver::Thread)
-    }
-
-    /// Like [`Log::open_on`], but runs syncs on `executor`'s threads. Use this in a process with
-    /// many logs.
-    ///
-    /// # Errors
-    /// Same as [`Log::open`].
-    pub fn open_with(
-        medium: Arc<dyn Medium>,
-        options: &LogOptions,
-        fresh: Incarnation,
-        wake: Arc<dyn Fn() + Send + Sync>,
-        executor: &dyn SyncExecutor,
-    ) -> Result<(Self, Recovered), OpenError> {
-        Self::open_by(medium, options, fresh, wake, Driver::Executor(executor))
-    }
-
-    /// Opens the log on `medium` without a sync thread, for simulators.
-    ///
-    /// The caller runs the sync thread's tasks one by one with [`SyncSteps::step`]. If the disk is
-    /// full, each call to [`Log::durable`] retries the write.
-    ///
-    /// # Errors
-    /// Same as [`Log::open`].
-    pub fn open_stepped(
-        medium: Arc<dyn Medium>,
-        options: &LogOptions,
-        fresh: Incarnation,
-        steps: &SyncSteps,
-    ) -> Result<(Self, Recovered), OpenError> {
-        Self::open_by(medium, options, fresh, Arc::new(|| {}), Driver::Steps(steps))
-    }
-
-    fn open_by(
-        medium: Arc<dyn Medium>,
-        options: &LogOptions,
-        fresh: Incarnation,
-        wake: Wake,
-        driver: Driver<'_>,
-    ) -> Result<(Self, Recovered), OpenError> {
-        let steps = match driver {
-            Driver::Steps(steps) => Some(steps),
-            Driver::Thread | Driver::Executor(_) => None,
-        };
-
-        let opened = recovery::open(&medium, options, fresh)?;
-        let allocator = Arc::new(opened.allocator);
-        let writer = Writer::new(&medium, &allocator, &opened.segments, wake, driver)?;
-        let mut log = Self {
-            medium,
-            geometry: opened.geometry,
-            allocator,
-            segments: opened.segments,
-            index: opened.index,
-            writer,
-            epoch: opened.epoch,
-            end: opened.end,
-            offset: opened.offset,
-            batch: None,
-            durable_end: opened.end,
-            promised: opened.recovered.promised,
-            commit_slot: opened.recovered.commit_slot,
-            last_slot: opened.recovered.last_slot,
-            appended: Lsn(0),
-            durable: Lsn(0),
-            statistics: LogStatistics::default(),
-            poisoned: None,
-            full: None,
-            ends_in_gap: opened.recovered.end_lost,
-            buggify: steps.map(|steps| steps.buggify.clone()).unwrap_or_default(),
-        };
-
-        // The first header after a gap bounds what the gap may have contained, and so determines
-        // which slots count as corrupt. A gap at the end of the log has no such header yet, so
-        // recovery used the current promise as the bound. We write that promise down now. If the
-        // next record were a higher promise instead, the next recovery would distrust entries that
-        // this one trusted, and that repair therefore never replaced.
-        if log.ends_in_gap {
-            // If the disk is full, the next append tries again. Any other error poisons the log,
-            // and the next call reports it.
-            let _ = log.repeat_promise();
-        }
-        Ok((log, opened.recovered))
-    }
-
     /// Stages a record. `commit_slot` is the highest chosen slot known to the caller. It is stored
     /// in the record's header, for recovery.
     ///
@@ -354,7 +247,7 @@ impl Log {
         Ok(())
     }
 
-    /// Prefaults the pages of the current and the next segment now, and makes [`Maintenance`]
+    /// Prefaults the pages of the current and the next segment now, and makes the maintenance
     /// prefault later segments. This only applies to memory-mapped backends.
     ///
     /// Without it, about one in 20 short records hits a page fault, which takes longer than a whole
@@ -362,22 +255,14 @@ impl Log {
     pub fn prefault(&self) {
         if let Writer::Direct(_) = self.writer {
             self.allocator.prefaults.store(true, Ordering::Relaxed);
-            written_directly(&self.segments).touch(self.offset);
+            written_directly(&self.segments).touch(self.offset, self.geometry.segment_bytes);
             // Ignore errors: they recur, and are reported, when the segment is needed.
             while let Ok(true) = self.allocator.prepare() {}
         }
     }
 
-    /// Hands segment creation and removal over to a thread of the caller's choice.
-    ///
-    /// `notify` is called whenever [`Maintenance`] has work, from either the log's thread or its
-    /// sync thread. If the caller does not get to the work in time, the log does it itself.
-    pub fn maintenance(&self, notify: Arc<dyn Fn() + Send + Sync>) -> Maintenance {
-        Maintenance::new(Arc::clone(&self.allocator), notify)
-    }
-
     /// Keeps up to `bytes` of trimmed segments for reuse, and never fewer than two. Any others are
-    /// removed, by [`Maintenance`] if it is in use.
+    /// removed, by [`crate::Maintenance`] if it is in use.
     ///
     /// A new segment is filled with zeros first, which doubles the bytes written. To avoid that,
     /// pass at least as much as one trim frees.
@@ -499,6 +384,7 @@ impl Log {
         self.index.break_run();
         self.segments.push_back(Segment { number, area, last_slot: Slot::ZERO });
         self.offset = self.geometry.first_offset();
+        self.milestone = 0;
         Ok(())
     }
 
@@ -598,6 +484,9 @@ impl Log {
         self.durable = self.appended;
         self.durable_end = self.end;
         self.end_batch(0);
+        if self.offset >= self.milestone {
+            self.milestone = self.allocator.on_progress(self.offset);
+        }
         Ok(())
     }
 
@@ -620,6 +509,9 @@ impl Log {
             grouped.flush_wanted = false;
             if !grouped.staged.is_empty() {
                 let (group, padding) = grouped.take_staged(self.geometry.alignment);
+                if std::mem::take(self.was_read.get_mut()) {
+                    grouped.thread.on_read();
+                }
                 grouped.thread.submit(group);
                 self.end_batch(padding);
             }
@@ -708,6 +600,7 @@ impl Log {
 
 impl Drop for Log {
     fn drop(&mut self) {
+        self.maintenance = None;
         if let Writer::Grouped(grouped) = &mut self.writer {
             grouped.thread.stop();
         }
@@ -719,27 +612,6 @@ impl Drop for Log {
                  records already written, but check the disk for errors and free space"
             );
         }
-    }
-}
-
-impl Writer {
-    fn new(
-        medium: &Arc<dyn Medium>,
-        allocator: &Arc<SegmentAllocator>,
-        segments: &VecDeque<Segment>,
-        wake: Wake,
-        driver: Driver<'_>,
-    ) -> Result<Self, OpenError> {
-        let current = segments.back().and_then(|last| Some((last.number, last.area.clone()?)));
-        let current = match current {
-            Some(current) if medium.profile().sync_thread => current,
-            _ => return Ok(Self::Direct(Staging::default())),
-        };
-        let path = medium.path(&segment_name(current.0));
-        let thread = SyncThread::start(Arc::clone(allocator), current, wake, driver)
-            .map_err(|source| OpenError::Io { action: "start a thread for", path, source })?;
-        let staged = Arc::default();
-        Ok(Self::Grouped(Grouped { thread, staged, spare: None, flush_wanted: false }))
     }
 }
 
@@ -772,6 +644,6 @@ fn written_directly(segments: &VecDeque<Segment>) -> &dyn Area {
     area.expect("without a sync thread, segments are created before use").as_ref()
 }
 
-fn nanos_since(begin: Instant) -> u64 {
+pub(crate) fn nanos_since(begin: Instant) -> u64 {
     u64::try_from(begin.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }

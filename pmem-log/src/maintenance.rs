@@ -1,14 +1,27 @@
 //! Background maintenance, which prepares the next segment and removes trimmed ones.
 //!
-//! Both jobs are slow. Creating a segment syncs the file and its directory. Removing a file takes
-//! about as long as writing it, because the kernel frees its pages one by one (20 ms for 64 MiB of
-//! page cache), and a checkpoint trims many segments at once. If the log's thread did this work, it
-//! could not write any records in the meantime. Use [`Maintenance`] to move the work to a
-//! background thread.
+//! Both jobs are slow, because the kernel handles a file's pages one by one. For 64 MiB on tmpfs we
+//! have measured up to 670 ms to allocate them, and 130 ms to free them. If the log's thread did
+//! this work, it could not write any records in the meantime.
+//!
+//! Another thread is not enough, though. Without preemption, the kernel runs nothing else on a CPU
+//! until such a system call returns. So the work is done in small steps, with pauses in between.
+
+mod thread;
+
+pub(crate) use thread::MaintenanceThread;
 
 use crate::segments::SegmentAllocator;
 use std::mem;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Maintenance pauses once it has worked for this long.
+const WORK_TIME: Duration = Duration::from_micros(200);
+/// It then pauses for as long as it has worked, up to this limit.
+const PAUSE_MAX: Duration = Duration::from_millis(4);
+/// With more trimmed segments than this waiting, it does not pause.
+const REMOVALS_BEHIND: usize = 4;
 
 /// Background maintenance of one log. See [`crate::Log::maintenance`].
 #[derive(Clone, Debug)]
@@ -42,9 +55,10 @@ impl Maintenance {
             return false;
         }
 
+        let mut pause = self.pauses();
         loop {
             match self.allocator.prepare() {
-                Ok(true) => {}
+                Ok(true) => pause(),
                 Ok(false) => return true,
                 Err(error) => {
                     tracing::warn!(
@@ -64,6 +78,23 @@ impl Maintenance {
     /// This is not urgent: the log removes trimmed segments itself when the medium is full, and the
     /// next time it is opened.
     pub fn remove_one(&self) -> Option<u64> {
-        self.allocator.remove_pending()
+        self.allocator.remove_pending(&mut self.pauses())
+    }
+
+    /// Returns a function to call between two steps, which leaves the CPU to other threads.
+    fn pauses(&self) -> impl FnMut() {
+        let mut resumed_at = Instant::now();
+        move || {
+            let worked = resumed_at.elapsed();
+            if worked >= WORK_TIME && !self.is_behind() {
+                std::thread::sleep(worked.min(PAUSE_MAX));
+                resumed_at = Instant::now();
+            }
+        }
+    }
+
+    fn is_behind(&self) -> bool {
+        let pending = self.allocator.pending();
+        pending.is_urgent || pending.removals.len() > REMOVALS_BEHIND
     }
 }

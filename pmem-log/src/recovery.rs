@@ -1,12 +1,13 @@
 //! Opens a log, either by formatting an empty directory or by recovering an existing log.
 
-use crate::api::{Corruption, Durability, LogOptions, Recovered, StorageBackend};
+use crate::api::{Corruption, Durability, LogOptions, Needed, Recovered, StorageBackend};
 use crate::boot::Boot;
 use crate::checkpoint::is_checkpoint;
 use crate::error::OpenError;
 use crate::format::{
     FORMAT_NEWEST, Geometry, Header, Kind, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX,
 };
+use crate::history::{self, Skipped};
 use crate::index::Index;
 use crate::medium::{Area, Medium};
 use crate::scan::{Event, Gap, Lost, Present, Tail, scan};
@@ -36,6 +37,8 @@ pub(crate) struct Opened {
     pub(crate) allocator: SegmentAllocator,
     pub(crate) segments: VecDeque<Segment>,
     pub(crate) index: Index,
+    /// The first slot of each leading segment that is not in the index.
+    pub(crate) skipped: VecDeque<Slot>,
     /// The position after the last record.
     pub(crate) end: u64,
     /// Offset of the next batch in the last segment; the segment size if it is full.
@@ -49,6 +52,7 @@ pub(crate) fn open(
     medium: &Arc<dyn Medium>,
     options: &LogOptions,
     fresh: Incarnation,
+    needed: Needed,
 ) -> Result<Opened, OpenError> {
     let names = medium.names().map_err(|source| io_error(medium, "list", "", source))?;
     let store = if names.iter().any(|name| name == superblock::NAME) {
@@ -68,7 +72,12 @@ pub(crate) fn open(
         medium.remove(name).map_err(|source| io_error(medium, "remove", name, source))?;
     }
 
-    let found = Found::read(medium, geometry, &store.current, &segments)
+    let skipped = history::skip(&store.current, &mut segments, needed);
+    let mut scanned = store.current.clone();
+    if !skipped.segments.is_empty() {
+        scanned.first_segment = segments[0].number;
+    }
+    let found = Found::read(medium, geometry, &scanned, &segments)
         .map_err(|source| io_error(medium, "read", "", source))?;
     truncate_tail(medium, geometry, &mut segments, &found.tail)?;
 
@@ -81,7 +90,7 @@ pub(crate) fn open(
     let spares: Vec<_> = names.into_iter().filter(|name| is_spare(name)).collect();
     let allocator = SegmentAllocator::new(Arc::clone(medium), geometry, store, &spares)
         .map_err(|source| io_error(medium, "open the spare log segments in", "", source))?;
-    let mut opened = found.finish(medium, geometry, allocator, segments)?;
+    let mut opened = found.finish(medium, geometry, allocator, skipped, segments)?;
     opened.recovered.lost_by_reboot = lost_by_reboot;
     Ok(opened)
 }
@@ -408,13 +417,15 @@ impl Found {
         medium: &Arc<dyn Medium>,
         geometry: Geometry,
         allocator: SegmentAllocator,
+        skipped: Skipped,
         present: Vec<Present>,
     ) -> Result<Opened, OpenError> {
-        let mut segments: VecDeque<Segment> = present
+        let scanned = present
             .into_iter()
             .zip(self.last_slots.iter().copied())
-            .map(|(at, last_slot)| Segment { number: at.number, area: Some(at.area), last_slot })
-            .collect();
+            .map(|(at, last_slot)| Segment { number: at.number, area: Some(at.area), last_slot });
+        let mut segments: VecDeque<Segment> = skipped.segments.into_iter().chain(scanned).collect();
+        let skipped = skipped.first_slots.into();
 
         let end = self.tail.end;
         let superblock = allocator.superblock().current.clone();
@@ -427,7 +438,7 @@ impl Found {
         // them on their way from the last record to the next one.
         index.break_run();
 
-        Ok(Opened { geometry, allocator, segments, index, end, offset, epoch, recovered })
+        Ok(Opened { geometry, allocator, segments, index, skipped, end, offset, epoch, recovered })
     }
 }
 
@@ -529,6 +540,13 @@ impl<'a> Gather<'a> {
                 corruption.slots.is_some_and(lacks) || is_end_lost && may_be_the_end;
         }
         found
+    }
+
+    /// Ends a scan of the log's first segments, which the record with the header `next` follows.
+    /// Returns their index, and the highest slot of each.
+    pub(crate) fn finish_before(mut self, next: &Header) -> (Index, Vec<Slot>) {
+        self.close_gaps(next.highest_before(), next.promised);
+        (self.found.index, self.found.last_slots)
     }
 
     pub(crate) fn take(&mut self, event: &Event<'_>) {
@@ -655,11 +673,11 @@ impl<'a> Gather<'a> {
             // its contents.
             Lost::Nothing => {
                 return tracing::warn!(
-                                   file = %corruption.file.display(),
-                offset = corruption.offset,
-                what = %corruption.what,
-                "found a corrupt header in a log file; no entries depend on it. Check the disk"
-                               );
+                    file = %corruption.file.display(),
+                    offset = corruption.offset,
+                    what = %corruption.what,
+                    "found a corrupt header in a log file; no entries depend on it. Check the disk"
+                );
             }
         }
 

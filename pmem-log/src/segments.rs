@@ -22,9 +22,9 @@ const SEGMENT_PREFIX: &str = "segment-";
 const SPARE_PREFIX: &str = "spare-";
 /// The number of trimmed segments that are always kept for reuse. See [`crate::Log::keep_spares`].
 const SPARES_MIN: usize = 2;
-/// Bytes of zeros written in one step of preparing a segment. A batch that arrives meanwhile waits
-/// about a millisecond.
-const FILL_STEP_BYTES: u64 = 256 << 10;
+/// Bytes that are prepared or freed in one step. Whatever waits for the disk or the CPU meanwhile
+/// waits about a millisecond.
+const STEP_BYTES: u64 = 256 << 10;
 
 pub(crate) fn segment_name(number: u64) -> String {
     format!("{SEGMENT_PREFIX}{number:016x}")
@@ -107,7 +107,9 @@ impl SegmentAllocator {
             let number = u64::from_str_radix(&name[SPARE_PREFIX.len()..], 16).unwrap_or(u64::MAX);
             let area = medium.open(name)?;
             let usable = area.bytes() == geometry.segment_bytes && number < STATED_MAX;
-            if usable && spares.ready.len() < SPARES_MIN && !area.has_bad_block() {
+            let is_kept = usable && spares.ready.len() < SPARES_MIN && !area.has_bad_block();
+            // The earlier process may not have finished allocating it.
+            if is_kept && area.reserve(0, area.bytes()).is_ok() {
                 spares.next_number = spares.next_number.max(number + 1);
                 // An earlier process created it: its contents are unknown.
                 spares.ready.push(Spare { name: name.clone(), area, recycled: true });
@@ -147,11 +149,16 @@ impl SegmentAllocator {
         self.pending.lock()
     }
 
+    /// Whether `promised` is already durable in the superblock.
+    pub(crate) fn has_promise(&self, promised: Ballot) -> bool {
+        promised.pack() == self.promised.load(Ordering::Relaxed)
+    }
+
     /// Records, outside the segments, that the log is durable up to `end` and that its promise
     /// there is `promised`. Must be called before those records are acknowledged.
     pub(crate) fn record_durable(&self, end: u64, promised: Ballot) -> Result<(), Failure> {
         let Some(watermark) = &self.watermark else { return Ok(()) };
-        if promised.pack() != self.promised.load(Ordering::Relaxed) {
+        if !self.has_promise(promised) {
             let mut superblock = self.superblock();
             superblock.current.promised = promised;
             superblock.write().map_err(|error| Failure::of_write(&error))?;
@@ -177,7 +184,7 @@ impl SegmentAllocator {
             };
             match created {
                 // Pending removals free space for another attempt.
-                Err(error) if is_shortage(&error) && self.remove_pending().is_some() => {}
+                Err(error) if is_shortage(&error) && self.remove_pending(&mut || {}).is_some() => {}
                 created => break created?,
             }
         };
@@ -196,14 +203,18 @@ impl SegmentAllocator {
         previous_end: u64,
         zero_fill: ZeroFill,
     ) -> io::Result<Arc<dyn Area>> {
+        self.recycle_pending();
         let mut spares = self.spares();
         if spares.ready.is_empty() {
             self.begin_filling(&mut spares)?;
-            while zero_fill == ZeroFill::Complete && self.fill_step(&mut spares)? {}
+            let is_filled = zero_fill == ZeroFill::Complete && self.medium.profile().zero_fill;
+            while is_filled && self.fill_step(&mut spares)? {}
 
             // A partly filled spare is usable: allocated blocks read as zeros too.
-            if let Some(filling) = spares.filling.take() {
-                spares.ready.push(filling.spare);
+            if let Some(Filling { spare, filled_bytes }) = spares.filling.take() {
+                let reserved = spare.area.reserve(filled_bytes, spare.area.bytes() - filled_bytes);
+                reserved.map_err(|error| self.abandon(&spare, as_shortage(error)))?;
+                spares.ready.push(spare);
             }
         }
 
@@ -214,13 +225,6 @@ impl SegmentAllocator {
         self.install(spare, number, previous_end)?;
         let area = Arc::clone(&spare.area);
         spares.ready.pop();
-
-        // A sync thread prepares the next segment without being asked.
-        let request_spare = spares.ready.is_empty() && !self.medium.profile().sync_thread;
-        drop(spares);
-        if request_spare {
-            self.request_spare();
-        }
         Ok(area)
     }
 
@@ -234,12 +238,16 @@ impl SegmentAllocator {
     ) -> io::Result<Arc<dyn Area>> {
         let bytes = bytes.next_multiple_of(self.geometry.segment_bytes);
         let spare = self.new_spare(&mut self.spares(), bytes)?;
-        if let Err(error) = self.install(&spare, number, previous_end) {
-            // Free the space. The first error is the one to report.
-            let _ = self.medium.remove(&spare.name);
-            return Err(error);
-        }
+        let reserved = spare.area.reserve(0, bytes).map_err(as_shortage);
+        let installed = reserved.and_then(|()| self.install(&spare, number, previous_end));
+        installed.map_err(|error| self.abandon(&spare, error))?;
         Ok(spare.area)
+    }
+
+    /// Frees the space of a spare after `error`, which is the one to report.
+    fn abandon(&self, spare: &Spare, error: io::Error) -> io::Error {
+        let _ = self.medium.remove(&spare.name);
+        error
     }
 
     /// Turns the file of `spare` into segment `number`.
@@ -254,23 +262,33 @@ impl SegmentAllocator {
 
     /// Runs one step of preparing the next segment; returns whether more steps are needed.
     pub(crate) fn prepare(&self) -> io::Result<bool> {
+        self.recycle_pending();
         let mut spares = self.spares();
         if !spares.ready.is_empty() {
             return Ok(false);
         }
         self.begin_filling(&mut spares)?;
-        if self.medium.profile().zero_fill {
-            return self.fill_step(&mut spares);
-        }
+        let has_more = self.fill_step(&mut spares);
+        // The log's thread may be waiting, and must get the lock before the next step.
+        MutexGuard::unlock_fair(spares);
+        has_more
+    }
 
-        // Without the lock, the log's thread can create a segment during this long step.
-        let Some(Filling { spare, .. }) = spares.filling.take() else { return Ok(false) };
-        drop(spares);
-        if self.prefaults.load(Ordering::Relaxed) {
-            spare.area.touch(0);
+    /// Tells the maintenance that a log without a sync thread has reached `offset` in its newest
+    /// segment. Returns the offset at which to call this again.
+    ///
+    /// The next segment is only requested once this one is being filled, so that an idle log needs
+    /// no space for it.
+    #[cold]
+    pub(crate) fn on_progress(&self, offset: u64) -> u64 {
+        let (request_at, hurry_at) =
+            (self.geometry.segment_bytes / 16, self.geometry.segment_bytes / 2);
+        let is_missing = self.spares.try_lock().is_none_or(|spares| spares.ready.is_empty());
+        self.pending().is_urgent = is_missing && offset >= hurry_at;
+        if is_missing && offset >= request_at {
+            self.request_spare();
         }
-        self.spares().ready.push(spare);
-        Ok(false)
+        [request_at, hurry_at].into_iter().find(|at| *at > offset).unwrap_or(u64::MAX)
     }
 
     fn begin_filling(&self, spares: &mut Spares) -> io::Result<()> {
@@ -283,39 +301,38 @@ impl SegmentAllocator {
 
     fn new_spare(&self, spares: &mut Spares, bytes: u64) -> io::Result<Spare> {
         let name = spare_name(spares.next_number);
-        // The log has not written to this file yet, so any error counts as temporary. Nothing is
-        // lost, and a later attempt starts over.
-        let area = self.medium.create(&name, bytes).map_err(|error| match is_shortage(&error) {
-            true => error,
-            false => io::Error::new(io::ErrorKind::StorageFull, error),
-        })?;
+        let area = self.medium.create_unreserved(&name, bytes).map_err(as_shortage)?;
         spares.next_number += 1;
         Ok(Spare { name, area, recycled: false })
     }
 
     /// Returns whether more steps are needed.
     fn fill_step(&self, spares: &mut Spares) -> io::Result<bool> {
-        let Some(mut filling) = spares.filling.take() else { return Ok(false) };
-        let bytes = (self.geometry.segment_bytes - filling.filled_bytes).min(FILL_STEP_BYTES);
-        if self.medium.profile().zero_fill && bytes > 0 {
-            static ZEROS: [u8; FILL_STEP_BYTES as usize] = [0; FILL_STEP_BYTES as usize];
-            let area = &filling.spare.area;
-            let written = area.write(filling.filled_bytes, &ZEROS[..bytes as usize]);
-            if let Err(error) = written.and_then(|()| area.persist(filling.filled_bytes, bytes)) {
-                // Free the space. The first error is the one to report.
-                let _ = self.medium.remove(&filling.spare.name);
-                return Err(error);
-            }
+        let Some(Filling { spare, filled_bytes }) = spares.filling.take() else { return Ok(false) };
+        let bytes = (self.geometry.segment_bytes - filled_bytes).min(STEP_BYTES);
+        self.fill(&*spare.area, filled_bytes, bytes)
+            .map_err(|error| self.abandon(&spare, error))?;
 
-            filling.filled_bytes += bytes;
-            if filling.filled_bytes < self.geometry.segment_bytes {
-                spares.filling = Some(filling);
-                return Ok(true);
-            }
+        let filled_bytes = filled_bytes + bytes;
+        let has_more = filled_bytes < self.geometry.segment_bytes;
+        if has_more {
+            spares.filling = Some(Filling { spare, filled_bytes });
+        } else {
+            spares.ready.push(spare);
         }
+        Ok(has_more)
+    }
 
-        spares.ready.push(filling.spare);
-        Ok(false)
+    fn fill(&self, area: &dyn Area, offset: u64, bytes: u64) -> io::Result<()> {
+        static ZEROS: [u8; STEP_BYTES as usize] = [0; STEP_BYTES as usize];
+        area.reserve(offset, bytes).map_err(as_shortage)?;
+        if self.medium.profile().zero_fill {
+            area.write(offset, &ZEROS[..bytes as usize])?;
+            area.persist(offset, bytes)?;
+        } else if self.prefaults.load(Ordering::Relaxed) {
+            area.touch(offset, bytes);
+        }
+        Ok(())
     }
 
     /// Recycles or removes all segments below `first_segment`.
@@ -346,9 +363,13 @@ impl SegmentAllocator {
             }
         }
 
+        // Each rename may sync the directory, so only the spares needed soon are made here. Without
+        // a sync thread, not even those are, because this is the log's own thread.
+        let is_slow = self.medium.durability() > Durability::Volatile;
+        let may_wait = self.medium.profile().sync_thread || !is_slow;
         for segment in retired {
-            // Each rename syncs the directory, so only the spares needed soon are made here.
-            let retired = match self.recycle(&segment, SPARES_MIN) {
+            let recycled = if may_wait { self.recycle(&segment, SPARES_MIN) } else { Ok(false) };
+            let retired = match recycled {
                 Ok(false) => self.discard(segment),
                 recycled => recycled.map(drop),
             };
@@ -360,18 +381,26 @@ impl SegmentAllocator {
     /// Turns the segment into a spare, unless there are `spares_max` already. Returns whether it
     /// did.
     fn recycle(&self, segment: &Retired, spares_max: usize) -> io::Result<bool> {
-        let mut spares = self.spares();
         let usable = segment.area.bytes() == self.geometry.segment_bytes;
-        if !usable || spares.ready.len() >= spares_max || segment.area.has_bad_block() {
+        // The search for bad blocks may read the whole file, so it must not hold the lock.
+        if !usable || self.spares().ready.len() >= spares_max || segment.area.has_bad_block() {
             return Ok(false);
         }
 
+        let mut spares = self.spares();
         let name = segment_name(segment.number);
         let spare = spare_name(spares.next_number);
         self.medium.rename(&name, &spare)?;
         spares.next_number += 1;
         spares.ready.push(Spare { name: spare, area: Arc::clone(&segment.area), recycled: true });
         Ok(true)
+    }
+
+    /// Makes sure that no segment is created while a trimmed one is waiting to be reused.
+    fn recycle_pending(&self) {
+        while !self.pending().removals.is_empty() && self.spares().ready.is_empty() {
+            self.remove_pending(&mut || {});
+        }
     }
 
     /// See [`crate::Log::keep_spares`].
@@ -388,7 +417,7 @@ impl SegmentAllocator {
         drop(pending);
         match notify {
             Some(notify) => notify(),
-            None => while self.remove_pending().is_some() {},
+            None => while self.remove_pending(&mut || {}).is_some() {},
         }
     }
 
@@ -398,7 +427,7 @@ impl SegmentAllocator {
             let mut pending = self.pending();
             let Some(notify) = pending.notify.clone() else {
                 drop(pending);
-                return self.recycle_or_remove(segment).map(drop);
+                return self.recycle_or_remove(segment, &mut || {}).map(drop);
             };
             pending.removals.push_back(segment);
             notify
@@ -420,13 +449,14 @@ impl SegmentAllocator {
 
     /// Recycles or removes one queued segment, or removes one surplus spare. Returns the bytes that
     /// this freed, or `None` if there was nothing to do. If this fails, the file is removed on the
-    /// next open.
-    pub(crate) fn remove_pending(&self) -> Option<u64> {
+    /// next open. `pause` is called between the steps in which a file is freed.
+    pub(crate) fn remove_pending(&self, pause: &mut dyn FnMut()) -> Option<u64> {
         let segment = self.pending().removals.pop_front();
         let removed = match segment {
-            Some(segment) => self.recycle_or_remove(segment),
+            Some(segment) => self.recycle_or_remove(segment, pause),
             None => {
-                self.take_surplus_spare().map(|spare| self.remove(&spare.name, &*spare.area))?
+                let spare = self.take_surplus_spare()?;
+                self.remove(&spare.name, &*spare.area, pause)
             }
         };
         Some(removed.unwrap_or_else(|error| {
@@ -451,19 +481,27 @@ impl SegmentAllocator {
         Some(spare)
     }
 
-    fn recycle_or_remove(&self, segment: Retired) -> io::Result<u64> {
+    fn recycle_or_remove(&self, segment: Retired, pause: &mut dyn FnMut()) -> io::Result<u64> {
         match self.recycle(&segment, self.spares_max.load(Ordering::Relaxed)) {
             Ok(true) => Ok(0),
             // A rename can need space, which a removal does not.
             Err(error) if !is_shortage(&error) => Err(error),
-            _ => self.remove(&segment_name(segment.number), &*segment.area),
+            _ => self.remove(&segment_name(segment.number), &*segment.area, pause),
         }
     }
 
-    fn remove(&self, name: &str, area: &dyn Area) -> io::Result<u64> {
+    fn remove(&self, name: &str, area: &dyn Area, pause: &mut dyn FnMut()) -> io::Result<u64> {
         self.medium.remove(name)?;
+        let offsets = (0..area.bytes()).step_by(STEP_BYTES as usize);
+        offsets.take_while(|offset| area.release(*offset, STEP_BYTES)).for_each(|_| pause());
         Ok(area.bytes())
     }
+}
+
+/// Makes an error about a file that the log has not written to count as temporary. Nothing is lost,
+/// and a later attempt starts over.
+fn as_shortage(error: io::Error) -> io::Error {
+    if is_shortage(&error) { error } else { io::Error::new(io::ErrorKind::StorageFull, error) }
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use quorate_pmem_log::{
     Boot, Durability, End, Fault, Log, LogError, LogOptions, Lsn, MappedMedium, Medium, OpenError,
     Record, Recovered, StorageBackend, open_medium,
 };
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -256,8 +257,10 @@ fn maintenance_removes_trimmed_segments_one_by_one() {
         let so_far = told.load(Ordering::SeqCst);
         log.trim(Slot(295)).unwrap();
         eventually("all notifications arrived", || told.load(Ordering::SeqCst) >= so_far + 7);
-        assert_eq!(place.files(), before, "some became spares, and none is gone yet");
-        assert_eq!(maintenance.remove_one(), Some(options().segment_bytes));
+        assert_eq!(place.files(), before, "none is gone yet");
+        // The first ones become spares.
+        let freed = std::iter::from_fn(|| maintenance.remove_one()).find(|bytes| *bytes > 0);
+        assert_eq!(freed, Some(options().segment_bytes));
         assert_eq!(place.files(), before - 1);
         assert!(maintenance.is_due());
         let first = log.first_slot().0;
@@ -315,20 +318,46 @@ fn maintenance_prepares_the_next_segment() {
     let place = Place::Simulated(Arc::clone(&medium));
     let (mut log, _) = place.open();
     let maintenance = log.maintenance(Arc::new(|| {}));
-    let mut slots = 1..;
-    let mut fill = |log: &mut Log| {
+    for slot in 1..=50 {
         let files = place.files();
-        let mut append = |slot| append_durably(log, Record::Entry(entry(slot, 1, 3000)), slot - 1);
-        slots.by_ref().take(60).map(&mut append).find(|()| maintenance.is_due());
-        (files, place.files())
-    };
+        append_durably(&mut log, Record::Entry(entry(slot, 1, 3000)), slot - 1);
+        assert_eq!(place.files(), files, "the log has created a segment for slot {slot}");
+        maintenance.prepare();
+    }
+    assert_eq!(medium.segment_names().len(), 5);
+}
 
-    let (before, after) = fill(&mut log);
-    assert_eq!(after, before + 1, "the log made a segment");
-    for _ in 0..3 {
-        assert!(maintenance.prepare() && !maintenance.prepare());
-        let (before, after) = fill(&mut log);
-        assert_eq!(after, before, "it was there");
+/// A rename can wait for the disk, so a trim leaves it to the maintenance.
+#[test]
+fn trim_renames_no_mapped_segment() {
+    let medium = Disk::new(DIRECT);
+    let (mut log, _) = open(&medium).unwrap();
+    let _maintenance = log.maintenance(Arc::new(|| {}));
+    for slot in 1..=50 {
+        append_durably(&mut log, Record::Entry(entry(slot, 1, 3000)), slot - 1);
+    }
+
+    let names = medium.names().unwrap();
+    log.trim(Slot(45)).unwrap();
+    assert_eq!((log.first_slot(), medium.names().unwrap()), (Slot(41), names));
+}
+
+/// A store to a hole would raise `SIGBUS` if the file system is full.
+#[test]
+fn mapped_segments_have_no_holes() {
+    let directory = directory_for(StorageBackend::Emulated);
+    let medium = open_medium(StorageBackend::Emulated, directory.path()).unwrap();
+    let options = LogOptions { segment_bytes: 1 << 20, ..options() };
+    let (mut log, _) = Log::open_on(Arc::clone(&medium), &options, FRESH, Arc::new(|| {})).unwrap();
+    log.maintain_in_background();
+    for (slot, bytes) in (1..).zip([600_000, 600_000, 1_500_000, 8]) {
+        append_durably(&mut log, Record::Entry(entry(slot, 1, bytes)), slot - 1);
+    }
+
+    drop(log);
+    for name in medium.names().unwrap() {
+        let file = std::fs::metadata(medium.path(&name)).unwrap();
+        assert!(file.blocks() * 512 >= file.len(), "{name}");
     }
 }
 

@@ -10,7 +10,7 @@ use quorate::options::{NodeOptions, OptionError};
 use quorate::{AnyStateMachine, Builder, Handle, NodeId, StartError};
 use quorate_consensus::Incarnation;
 use quorate_ffi::thread::CpuMask;
-use quorate_pmem_log::{Log, LogOptions, open_medium};
+use quorate_pmem_log::{Log, LogOptions, SyncDriver, open_medium};
 use quorate_replica::{Node, check_directory, replica_span};
 use quorate_transport::Transport;
 use std::collections::BTreeMap;
@@ -217,7 +217,7 @@ impl ShardBuilder<'_> {
         self.host.cpus.for_new_threads(|| self.start(Box::new(machine)))
     }
 
-    fn start(self, machine: Box<dyn AnyStateMachine>) -> Result<Handle, StartError> {
+    fn start(self, mut machine: Box<dyn AnyStateMachine>) -> Result<Handle, StartError> {
         let Self { host, id, members } = self;
         if !host.is_running() {
             let message =
@@ -256,7 +256,9 @@ impl ShardBuilder<'_> {
         let wake = Arc::new(move || waker.wake());
         let incarnation = Incarnation(quorate::random());
         let node = file.write_with(&given, || {
-            let (log, recovered) = Log::open_with(medium, &log, incarnation, wake, &host.syncs)?;
+            let needed = quorate_replica::needed_log(&medium, &options, &mut *machine);
+            let syncs = SyncDriver::Executor(&host.syncs);
+            let (log, recovered) = Log::open_with(medium, &log, incarnation, wake, syncs, needed)?;
             Ok(Node::new(options, Box::new(transport), log, recovered, machine)?)
         })?;
 

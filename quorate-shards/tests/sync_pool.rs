@@ -5,7 +5,9 @@
 
 use quorate::Bytes;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
-use quorate_pmem_log::{Log, LogOptions, Lsn, Medium, Record, StorageBackend, open_medium};
+use quorate_pmem_log::{
+    Log, LogOptions, Lsn, Medium, Needed, Record, StorageBackend, SyncDriver, open_medium,
+};
 use quorate_shards::SyncPool;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -48,7 +50,15 @@ fn forty_logs_share_two_threads() {
         let wake = Arc::new(move || {
             woken.fetch_add(1, Ordering::Relaxed);
         });
-        Log::open_with(medium(&options), &options, FRESH, wake, &pool).unwrap()
+        Log::open_with(
+            medium(&options),
+            &options,
+            FRESH,
+            wake,
+            SyncDriver::Executor(&pool),
+            Needed::ALL,
+        )
+        .unwrap()
     };
 
     let mut logs: Vec<Log> = (0..40).map(|number| open(number).0).collect();
@@ -89,8 +99,15 @@ fn pool_threads_end_with_the_last_log() {
     let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let options = options(home.path().join("log"));
     let pool = SyncPool::start(1).unwrap();
-    let (mut log, _) =
-        Log::open_with(medium(&options), &options, FRESH, Arc::new(|| {}), &pool).unwrap();
+    let (mut log, _) = Log::open_with(
+        medium(&options),
+        &options,
+        FRESH,
+        Arc::new(|| {}),
+        SyncDriver::Executor(&pool),
+        Needed::ALL,
+    )
+    .unwrap();
     drop(pool);
     let lsn = log.append(&entry(1, 100), Slot(0)).unwrap();
     log.wait_durable(lsn).unwrap();

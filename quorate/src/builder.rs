@@ -12,7 +12,7 @@ use crate::{AnyStateMachine, CommandFilter, Describer, Handle, NodeId, Pending, 
 use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
 use quorate_ffi::thread::CpuMask;
-use quorate_pmem_log::{Log, LogOptions, open_medium};
+use quorate_pmem_log::{Log, LogOptions, SyncDriver, open_medium};
 use quorate_replica::{LeaderEligibility, Node, RestoredBackup, Runner};
 use quorate_transport::Transport;
 use std::collections::BTreeMap;
@@ -514,7 +514,7 @@ impl Builder {
     /// # Errors
     /// Returns a [`StartError`] if the options are invalid, the log cannot be opened or restored,
     /// or the transport or a port cannot be set up.
-    pub fn start(mut self, machine: impl AnyStateMachine) -> Result<Replica, StartError> {
+    pub fn start(mut self, mut machine: impl AnyStateMachine) -> Result<Replica, StartError> {
         let options = self.node_options()?;
         let _span = quorate_replica::replica_span(options.internal.node, None).entered();
         if let Some(node) =
@@ -543,8 +543,10 @@ impl Builder {
 
         let waker = transport.waker();
         let wake = Arc::new(move || waker.wake());
+        let needed = quorate_replica::needed_log(&medium, &options, &mut machine);
+        let fresh = Incarnation(crate::random());
         let (log, recovered) =
-            Log::open_on(medium, &log_options, Incarnation(crate::random()), wake)?;
+            Log::open_with(medium, &log_options, fresh, wake, SyncDriver::Thread, needed)?;
         #[cfg(feature = "client")]
         let options = self.with_client_address(options);
         let spin = options.unstable.spin;

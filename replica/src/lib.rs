@@ -71,7 +71,7 @@ pub use identity::stored::check_directory;
 pub use identity::unnamed::UNVERSIONED_ACTIVATION;
 pub use identity::{ApplicationIdentity, ApplicationMismatch, MachineKind};
 pub use logging::replica_span;
-pub use node::{GROUPS_MAX, Node, NodeError, Task, Turn};
+pub use node::{GROUPS_MAX, Node, NodeError, Task, Turn, needed_log};
 pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
 pub use offline::replay::{HistoryStart, Replay, Replayed, Target};
 pub use offline::replay_error::ReplayError;

@@ -136,7 +136,8 @@ pub struct NodeOptions {
     /// stores them with each commit.
     pub event_bytes_max: Option<usize>,
     /// The bandwidth limit for checkpoints in bytes per second, for reads and writes combined; 0
-    /// means no limit. Default: 64 MiB.
+    /// means no limit. It is lifted while a snapshot goes to a peer and nothing is being written,
+    /// except for a shard. Default: 64 MiB.
     pub checkpoint_bytes_per_second: u64,
     /// A CPU reserved for the replica's thread, numbered as in `taskset`. The thread is pinned to
     /// it and polls without ever yielding or blocking, so [`UnstableOptions::spin`] has no effect.
@@ -208,6 +209,9 @@ pub struct UnstableOptions {
     /// thread yields its core while it polls, and skips polling if most recent waits were longer
     /// than this. Default: 100 µs.
     pub spin: Duration,
+    /// Whether the `file` backend writes small batches with direct I/O through io_uring, while that
+    /// is available and faster than the sync thread. Default: true.
+    pub direct_writes: bool,
 }
 
 /// Options that applications should not set.
@@ -431,6 +435,7 @@ impl Default for UnstableOptions {
             slow_writes_for_catch_up: true,
             scrub_interval: Duration::from_secs(30),
             spin: SPIN,
+            direct_writes: true,
         }
     }
 }

@@ -513,6 +513,34 @@ fn a_corrupt_checkpoint_that_a_peer_asks_for_is_replaced_although_an_older_one_s
     assert_eq!(read(&replicas[2].handle()), read(&handles[0]));
 }
 
+// Rule K16.
+#[test]
+fn restart_reads_the_history_only_as_a_last_resort() {
+    let cluster = Cluster::new(40, |options| {
+        options.internal.contacts = vec![NodeId(1)];
+        options.history = Duration::from_secs(3_600);
+        options.log_tail_bytes = 0;
+    });
+    let mut replica = cluster.start(1, Appender::default());
+    let handle = replica.handle();
+    let kept = [40, 1].map(|commands| {
+        (0..commands).for_each(|_| drop(handle.propose(&[b'x'; 7 << 10]).wait().unwrap()));
+        handle.checkpoint().wait().unwrap().slot
+    });
+    let state = read(&handle);
+
+    stop(&mut replica);
+    replica = cluster.start(1, Appender::default());
+    assert!(read(&replica.handle()) == state);
+    let history = replica.handle().read_log(Slot(1)).wait();
+    assert!(matches!(history, Err(Failure::Rejected(Reason::Trimmed { .. }))));
+
+    stop(&mut replica);
+    kept.into_iter().for_each(|slot| corrupt(&cluster.directory(1), slot));
+    replica = cluster.start(1, Appender::default());
+    assert!(read(&replica.handle()) == state);
+}
+
 #[test]
 fn a_checkpoint_that_hangs_is_a_problem() {
     let mut start = Start::of(NodeId(1));

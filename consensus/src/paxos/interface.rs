@@ -171,6 +171,12 @@ impl Paxos {
         self.catch_up.trim_log(first);
     }
 
+    /// Reports that the log can also deliver the entries from `first` on, which the restart has
+    /// skipped. The effect is the same as if [`crate::Restored::log_first`] had included them.
+    pub fn on_log_extended(&mut self, first: Slot) {
+        self.catch_up.log_first = self.catch_up.log_first.min(first);
+    }
+
     /// The first slot that the log can deliver.
     #[must_use]
     pub fn log_first(&self) -> Slot {

@@ -170,7 +170,10 @@ impl CheckpointStore {
     }
 
     /// Finds the checkpoints on a medium without changing it.
-    pub(crate) fn open_read_only(medium: Arc<dyn Medium>) -> io::Result<Self> {
+    ///
+    /// # Errors
+    /// Same as [`CheckpointStore::open`].
+    pub fn open_read_only(medium: Arc<dyn Medium>) -> io::Result<Self> {
         Self::find(medium, usize::MAX, Access::ReadOnly)
     }
 

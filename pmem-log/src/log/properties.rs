@@ -66,7 +66,7 @@ impl Log {
     /// time, but there may be holes above it.
     #[must_use]
     pub fn first_untrimmed_slot(&self) -> Slot {
-        self.index.first().unwrap_or(self.last_slot.next())
+        self.skipped.front().copied().or(self.index.first()).unwrap_or(self.last_slot.next())
     }
 
     /// The slot after the highest one that [`Log::trim_keeping`] would remove with these arguments.
@@ -110,7 +110,7 @@ impl Log {
     pub fn bytes_between(&self, above: Slot, through: Slot) -> u64 {
         let position = |slot| match self.index.find(slot).map(|run| run.place) {
             Some(Place::Written { position, .. }) => Some(position),
-            _ => None,
+            _ => self.skipped_position(slot),
         };
         let first =
             self.segments.front().map_or(0, |first| self.geometry.position(first.number, 0));

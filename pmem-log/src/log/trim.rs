@@ -37,6 +37,7 @@ impl Log {
             );
             retired.push(Retired { number: first.number, area });
             self.segments.pop_front();
+            self.skipped.pop_front();
         }
 
         if retired.is_empty() {

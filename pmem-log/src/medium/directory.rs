@@ -125,6 +125,26 @@ impl Directory {
     /// Creates and allocates a file of `bytes` zeros. If `zeros` is set, the zeros are actually
     /// written. On an error, nothing is left behind.
     pub(super) fn create_file(&self, name: &str, bytes: u64, zeros: bool) -> io::Result<File> {
+        self.create_with(name, |file| {
+            allocate(file, bytes)?;
+            if zeros { write_zeros(file, bytes) } else { Ok(()) }
+        })
+    }
+
+    /// Like [`Directory::create_file`], but only allocates the first block if the file system can
+    /// [`reserve`] the others later.
+    pub(super) fn create_sparse_file(&self, name: &str, bytes: u64) -> io::Result<File> {
+        self.create_with(name, |file| match reserve(file, 0, 1)? {
+            true => file.set_len(bytes),
+            false => write_zeros(file, bytes),
+        })
+    }
+
+    fn create_with(
+        &self,
+        name: &str,
+        fill: impl FnOnce(&File) -> io::Result<()>,
+    ) -> io::Result<File> {
         let path = self.path(name);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(PRIVATE_FILE);
@@ -135,8 +155,7 @@ impl Directory {
             }
             opened => opened?,
         };
-        let made = allocate(&file, bytes)
-            .and_then(|()| if zeros { write_zeros(&file, bytes) } else { Ok(()) })
+        let made = fill(&file)
             .and_then(|()| if self.syncs { file.sync_all() } else { Ok(()) })
             .and_then(|()| self.sync_names());
 
@@ -168,9 +187,14 @@ impl Directory {
 /// Reserves a file's blocks, so that a full disk fails here. Otherwise it would fail a later write,
 /// or raise a signal if the file is mapped.
 fn allocate(file: &File, bytes: u64) -> io::Result<()> {
-    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
-        Ok(()) => Ok(()),
-        Err(rustix::io::Errno::OPNOTSUPP) => write_zeros(file, bytes),
+    if reserve(file, 0, bytes)? { Ok(()) } else { write_zeros(file, bytes) }
+}
+
+/// Reserves the blocks of a range. Returns `false` if the file system does not support that.
+pub(super) fn reserve(file: &File, offset: u64, bytes: u64) -> io::Result<bool> {
+    match rustix::fs::fallocate(file, FallocateFlags::empty(), offset, bytes) {
+        Ok(()) => Ok(true),
+        Err(rustix::io::Errno::OPNOTSUPP) => Ok(false),
         Err(error) => Err(error.into()),
     }
 }

@@ -2,7 +2,7 @@
 //! private memory.
 
 use super::backing::BackingFile;
-use super::directory::{Directory, file_system, io_error};
+use super::directory::{Directory, file_system, io_error, reserve};
 use super::mapping::Mapping;
 use super::payloads::Payloads;
 use super::prefill::Prefill;
@@ -15,10 +15,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_consensus::Value;
 use quorate_ffi::cache;
+use rustix::fs::{FallocateFlags, fallocate};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -212,6 +213,16 @@ impl Medium for MappedMedium {
         }
     }
 
+    fn create_unreserved(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn Area>> {
+        match &self.location {
+            Location::Directory(directory) if self.kind == StorageBackend::Emulated => {
+                let file = directory.create_sparse_file(name, bytes)?;
+                self.map(BackingFile::created(file, bytes), Some(Prefill::new(bytes)))
+            }
+            _ => self.create(name, bytes),
+        }
+    }
+
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         match &self.location {
             Location::Directory(directory) => directory.rename(from, to),
@@ -341,13 +352,27 @@ impl Area for MappedArea {
         self.unmappable().map_or(Ok(()), File::sync_data)
     }
 
-    fn touch(&self, from: u64) {
+    fn reserve(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        let Some(backing) = &self.backing else { return Ok(()) };
+        reserve(backing.file(), offset, bytes).map(drop)
+    }
+
+    fn release(&self, offset: u64, bytes: u64) -> bool {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        // Another name, such as a hard link that serves as a backup, must keep the contents.
+        let is_removed = |file: &&File| file.metadata().is_ok_and(|file| file.nlink() == 0);
+        let file = self.backing.as_ref().map(BackingFile::file).filter(is_removed);
+        file.is_some_and(|file| fallocate(file, flags, offset, bytes).is_ok())
+    }
+
+    fn touch(&self, offset: u64, bytes: u64) {
         // Ignore errors: they recur, and are reported, in `write`.
-        if self.has_bad_block() || self.prefill_to(self.bytes()).is_err() {
+        let end = (offset + bytes).min(self.bytes());
+        if self.has_bad_block() || self.prefill_to(end).is_err() {
             return;
         }
-        let first = from.next_multiple_of(PAGE_BYTES as u64) / WORD_BYTES;
-        let words = self.map.words().iter().skip(first as usize);
+        let first = offset.next_multiple_of(PAGE_BYTES as u64) / WORD_BYTES;
+        let words = self.map.words().iter().take((end / WORD_BYTES) as usize).skip(first as usize);
         for word in words.step_by(PAGE_BYTES / size_of::<AtomicU64>()) {
             // Unlike a store, this preserves the contents. It causes a single page fault, for
             // writing.

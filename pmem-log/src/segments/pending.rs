@@ -21,6 +21,8 @@ pub(crate) struct PendingWork {
     pub(crate) has_surplus_spares: bool,
     /// Whether the next segment is to be prepared.
     pub(crate) prepare_segment: bool,
+    /// Whether the log will need that segment so soon that maintenance must not pause.
+    pub(crate) is_urgent: bool,
     /// Callback for new work. Without one the log does the work itself.
     pub(crate) notify: Option<Arc<dyn Fn() + Send + Sync>>,
 }

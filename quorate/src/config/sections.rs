@@ -327,6 +327,8 @@ pub struct UnstableConfig {
     /// How long the replica's thread polls before it blocks.
     #[serde(with = "units::duration")]
     pub spin: Option<Duration>,
+    /// Whether small batches may be written with direct I/O through io_uring.
+    pub direct_writes: Option<bool>,
     /// Size of a log segment.
     #[serde(with = "units::size")]
     pub segment_bytes: Option<u64>,

@@ -43,9 +43,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_consensus::{Message, Nanos, NodeId, Slot};
 use quorate_ffi::thread::{Background, spawn_background};
-use quorate_pmem_log::{
-    Checkpoint, CheckpointError, CheckpointId, CheckpointStore, Maintenance, ScrubPiece,
-};
+use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, CheckpointStore, ScrubPiece};
 use quorate_transport::Wake;
 use std::collections::VecDeque;
 use std::io;
@@ -67,10 +65,6 @@ const READS_MAX: usize = 16;
 /// start over. We keep the log after that checkpoint for just as long if the peer makes no
 /// progress.
 pub(crate) const READER_TIMEOUT: Nanos = Nanos::from_millis(30_000);
-
-/// Trimmed segments are removed at this multiple of the bandwidth limit. The resulting rate must be
-/// faster than a log can grow.
-const REMOVAL_SPEEDUP: u64 = 64;
 
 /// A job for the worker. Jobs that may remove an old checkpoint include the current time, because a
 /// checkpoint that a peer is fetching is kept for a while.
@@ -182,8 +176,8 @@ struct Queue {
     summary: Summary,
     /// Bandwidth limit in bytes per second, if the worker has a thread; 0 for no limit.
     drive: Option<u64>,
-    /// Log maintenance, which creates the next segment and removes trimmed ones.
-    maintenance: Option<Maintenance>,
+    /// See [`CheckpointSteps::set_unthrottled`].
+    is_unthrottled: bool,
     running: bool,
     /// See [`CheckpointSteps::hurry`].
     is_hurried: bool,
@@ -194,8 +188,7 @@ struct Queue {
 impl Queue {
     /// Whether the thread has work.
     fn is_due(&self) -> bool {
-        let maintenance = self.maintenance.as_ref().is_some_and(Maintenance::is_due);
-        !self.jobs.is_empty() || self.has_view || maintenance
+        !self.jobs.is_empty() || self.has_view
     }
 }
 
@@ -261,8 +254,7 @@ impl CheckpointSteps {
     /// Whether [`CheckpointSteps::step`] has work.
     #[must_use]
     pub fn is_due(&self) -> bool {
-        let queue = self.shared.queue();
-        !queue.jobs.is_empty() || queue.has_view
+        self.shared.queue().is_due()
     }
 
     /// Does one piece of work: writes or reads some blocks, or restores a state machine. Returns
@@ -296,16 +288,10 @@ impl CheckpointSteps {
         self.shared.stopped.notify_all();
     }
 
-    /// Adds log maintenance to the thread's work.
-    pub(crate) fn set_maintenance(&self, maintenance: Maintenance) {
-        let mut queue = self.shared.queue();
-        queue.maintenance = Some(maintenance);
-        self.run_if_due(&mut queue);
-    }
-
-    /// Starts the thread if there is work.
-    pub(crate) fn wake(&self) {
-        self.run_if_due(&mut self.shared.queue());
+    /// Lifts the bandwidth limit, or applies it again.
+    pub(crate) fn set_unthrottled(&self, is_unthrottled: bool) {
+        self.shared.queue().is_unthrottled = is_unthrottled;
+        self.shared.stopped.notify_all();
     }
 
     /// Stops the thread after its current step, which may be a long call into the state machine.
@@ -313,7 +299,6 @@ impl CheckpointSteps {
     pub(crate) fn stop(&self) {
         let mut queue = self.shared.queue();
         queue.stop = true;
-        queue.maintenance = None;
         self.shared.stopped.notify_all();
     }
 
@@ -352,17 +337,15 @@ impl CheckpointSteps {
 
     fn run(&self, bytes_per_second: u64) {
         loop {
-            let maintenance = self.shared.queue().maintenance.clone();
-            maintenance.as_ref().map(Maintenance::prepare);
-            let removed = maintenance.as_ref().and_then(Maintenance::remove_one).unwrap_or(0);
-            let moved = self.step() + removed / REMOVAL_SPEEDUP;
+            let moved = self.step();
 
             let mut queue = self.shared.queue();
             if bytes_per_second > 0 && moved > 0 && !queue.stop {
                 let nanos = moved.saturating_mul(1_000_000_000) / bytes_per_second;
                 let pause = Duration::from_nanos(nanos);
                 let stopped = &self.shared.stopped;
-                let may_pause = |queue: &mut Queue| !queue.stop && !queue.is_hurried;
+                let may_pause =
+                    |queue: &mut Queue| !queue.stop && !queue.is_hurried && !queue.is_unthrottled;
                 stopped.wait_while_for(&mut queue, may_pause, pause);
             }
             if queue.stop || !queue.is_due() {

@@ -34,6 +34,7 @@ pub use application::Task;
 pub(crate) use integrity::replay_check::ReplayCheck;
 pub use requests::sessions::GROUPS_MAX;
 pub use startup::error::NodeError;
+pub use startup::needed_log::needed_log;
 
 use crate::checkpoint::CheckpointSteps;
 use crate::client::handle::Handle;
@@ -161,10 +162,11 @@ impl Node {
         self.parts.checkpoints.worker().clone()
     }
 
-    /// Gives the checkpoint worker a thread while it has work.
-    pub(crate) fn drive_checkpoints(&self) {
-        let Parts { checkpoints, log, env, .. } = &self.parts;
-        checkpoints.drive(log.get(), env.options.checkpoint_bytes_per_second);
+    /// Gives the checkpoint worker and the log's maintenance a thread each while they have work.
+    pub(crate) fn drive_storage(&mut self) {
+        let Parts { checkpoints, log, env, links, .. } = &mut self.parts;
+        checkpoints.drive(env.options.checkpoint_bytes_per_second);
+        log.drive(&env.options, links.transport.as_mut());
     }
 
     pub(crate) fn options(&self) -> &NodeOptions {

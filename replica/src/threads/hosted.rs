@@ -37,11 +37,11 @@ impl Drop for Hosted {
 }
 
 impl Hosted {
-    /// Wraps `node`, and gives its checkpoint worker a thread. `start` is the start of the driver's
+    /// Wraps `node`, and gives its background work threads. `start` is the start of the driver's
     /// clock.
     #[must_use]
-    pub fn new(node: Node, start: Instant) -> Self {
-        node.drive_checkpoints();
+    pub fn new(mut node: Node, start: Instant) -> Self {
+        node.drive_storage();
         node.shared().clock_start.get_or_init(|| start);
         Self::stepped(node)
     }

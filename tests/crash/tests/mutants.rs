@@ -16,15 +16,15 @@ const CALLS: [(&str, &str, usize, &[&str]); 17] = [
     ("recovery.rs", ".adopt(", 1, &["persist the recovered tail"]),
     ("recovery.rs", "medium.remove(", 2, &["remove a segment, opening"]),
     ("segments.rs", ".persist(", 2, &["a segment's header", "zeros of a new segment"]),
-    ("segments.rs", "medium.create(", 1, &["create a spare"]),
+    ("segments.rs", "medium.create_unreserved(", 1, &["create a spare"]),
     (
         "segments.rs",
         "medium.rename(",
         2,
         &["rename a spare to segment", "rename a segment to spare"],
     ),
-    // Two of these free a spare's space after an error. Otherwise the next open would remove it.
-    ("segments.rs", "medium.remove(", 4, &["remove a segment, trimming"]),
+    // One of these frees a spare's space after an error. Otherwise the next open would remove it.
+    ("segments.rs", "medium.remove(", 3, &["remove a segment, trimming"]),
     // `migration.rs` explores these.
     ("side_file.rs", ".persist(", 1, &[]),
     ("side_file.rs", "medium.create(", 1, &[]),
@@ -60,7 +60,9 @@ fn every_call_that_makes_something_durable_is_a_site_of_the_explorer() {
         let text = std::fs::read_to_string(&path).unwrap();
 
         let product = text.split("#[cfg(test)]").next().unwrap();
-        for call in [".persist(", ".adopt(", "medium.create(", "medium.rename(", "medium.remove("] {
+        let changes =
+            ["medium.create(", "medium.create_unreserved(", "medium.rename(", "medium.remove("];
+        for call in [".persist(", ".adopt("].into_iter().chain(changes) {
             let comments = |line: &&str| !line.trim_start().starts_with("//");
             let lines = product.lines().filter(comments);
             let found: usize = lines.map(|line| line.matches(call).count()).sum();
@@ -97,7 +99,7 @@ fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     let mut met = sites_of_an_interrupted_trim();
     let mut wrong = Vec::new();
     for (subject, operations, nest_every) in
-        [(LogSubject::PMEM, 200, 256), (LogSubject::FILE, 600, 32)]
+        [(LogSubject::PMEM, 200, 256), (LogSubject::FILE, 600, 32), (LogSubject::DIRECT, 600, 32)]
     {
         let (events, _) = workload(&subject, operations, 7).unwrap();
         let budget = Budget {
@@ -143,7 +145,7 @@ fn a_restart_finishes_an_interrupted_trim() {
 
 #[test]
 fn no_crash_in_a_short_run_recovers_to_a_wrong_log() {
-    for subject in [LogSubject::PMEM, LogSubject::FILE] {
+    for subject in [LogSubject::PMEM, LogSubject::FILE, LogSubject::DIRECT] {
         let (events, _) = workload(&subject, 12, 7).unwrap();
         let budget = Budget { exhaustive: 4, samples: 2, depth: 0, ..Budget::default() };
         let explored = explore(&subject, subject.crash_model(), budget, None, &events, 1);

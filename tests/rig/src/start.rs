@@ -1,7 +1,7 @@
 //! Builds replicas for tests.
 
 use quorate_consensus::{Incarnation, NodeId};
-use quorate_pmem_log::{Log, LogOptions, MappedMedium, Medium};
+use quorate_pmem_log::{Log, LogOptions, MappedMedium, Medium, SyncDriver};
 use quorate_replica::{
     AnyStateMachine, Handle, Initialized, Node, NodeError, NodeOptions, Pending,
 };
@@ -85,7 +85,7 @@ impl Start {
     pub fn try_node(
         self,
         transport: Box<dyn Transport>,
-        machine: impl AnyStateMachine,
+        mut machine: impl AnyStateMachine,
     ) -> Result<Node, NodeError> {
         let log = LogOptions {
             directory: PathBuf::new(),
@@ -96,7 +96,10 @@ impl Start {
 
         let waker = transport.waker();
         let wake = Arc::new(move || waker.wake());
-        let (log, recovered) = Log::open_on(self.medium, &log, self.incarnation, wake).unwrap();
+        let needed = quorate_replica::needed_log(&self.medium, &self.options, &mut machine);
+        let (log, recovered) =
+            Log::open_with(self.medium, &log, self.incarnation, wake, SyncDriver::Thread, needed)
+                .unwrap();
         let node = Node::new(self.options, transport, log, recovered, Box::new(machine))?;
         if self.inits && node.cluster().is_none() {
             init(&node.handle());

@@ -7,6 +7,7 @@
 mod comparisons;
 mod fetch;
 mod history;
+mod lull;
 mod readers;
 mod receivers;
 mod replay_time;

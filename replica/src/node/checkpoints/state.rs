@@ -7,6 +7,7 @@ mod transfers;
 use super::RETRY_DELAY;
 use super::fetch::Fetch;
 use super::history::History;
+use super::lull::Lull;
 use super::readers::Readers;
 use super::receivers::Receivers;
 use super::replay_time::ReplayTime;
@@ -24,7 +25,6 @@ use crate::status::{CheckpointStatus, CheckpointTaken};
 use quorate_consensus::{Nanos, Paxos, PersistNumber, Slot};
 use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, Durability, Log};
 use restore::Restore;
-use std::sync::Arc;
 use std::{io, mem};
 
 /// A checkpoint that has not grown for this long is reported as stuck.
@@ -102,6 +102,7 @@ pub(crate) struct Checkpoints {
     /// Whether a peer is waiting for a newer checkpoint.
     is_wanted: bool,
     receivers: Receivers,
+    lull: Lull,
     stagger: Stagger,
     pub(crate) comparisons: ComparisonBudget,
     /// The bytes of log that were waiting to be applied when the last view was returned.
@@ -160,6 +161,7 @@ impl Checkpoints {
             has_corruption: false,
             is_wanted: false,
             receivers: Receivers::default(),
+            lull: Lull::default(),
             stagger: Stagger::default(),
             comparisons: ComparisonBudget::default(),
             view_backlog_bytes: 0,
@@ -248,13 +250,9 @@ impl Checkpoints {
     }
 
     /// Gives the worker a thread while it has work.
-    pub(crate) fn drive(&self, log: &Log, bytes_per_second: u64) {
+    pub(crate) fn drive(&self, bytes_per_second: u64) {
         // The limit exists to protect a disk. In memory it would only keep a peer from catching up.
         self.worker.drive(if self.policy.on_demand { 0 } else { bytes_per_second });
-        // The worker also maintains the log, and the log wakes the worker. Stopping the worker
-        // breaks this reference cycle.
-        let worker = self.worker.clone();
-        self.worker.set_maintenance(log.maintenance(Arc::new(move || worker.wake())));
     }
 
     /// Whether the worker has results, or a checkpoint waits for the log.

@@ -8,6 +8,7 @@ use quorate_consensus::buggify::Point;
 use quorate_consensus::flow::FlowWindow;
 use quorate_consensus::{Entry, Incarnation, Nanos, Paxos, Persist, Repair, Run, Slot};
 use quorate_pmem_log::{Corruption, Diverged, Durability, Log, LogError, Lsn, Recovered};
+use quorate_transport::Transport;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -15,8 +16,8 @@ use std::sync::atomic::Ordering;
 const RESTORE_READ_BYTES: usize = 1 << 20;
 
 /// Limits the bytes that may be waiting for the disk to as many as it can write in an election
-/// timeout, by default between 1 and 16 MiB. A promise has to queue behind them, and a longer fsync
-/// would look like a stalled disk.
+/// timeout plus the latency of a lone write, by default between 1 and 16 MiB. A promise has to
+/// queue behind them, and a longer fsync would look like a stalled disk.
 fn disk_window(options: &NodeOptions) -> FlowWindow {
     let bytes_max = (options.unstable.window_bytes_max / 4).clamp(16, 16 << 20);
     FlowWindow::new(0, bytes_max / 16..=bytes_max, nanos(options.election_timeout_min))
@@ -72,6 +73,23 @@ impl ReplicaLog {
             is_awaited: false,
             peer_reads: PeerReads::default(),
         }
+    }
+
+    /// Prepares the log for a real event loop, which blocks in `transport`.
+    pub(crate) fn drive(&mut self, options: &NodeOptions, transport: &mut dyn Transport) {
+        self.log.maintain_in_background();
+        // A shard's transport cannot wait for a descriptor.
+        if options.unstable.direct_writes
+            && options.internal.shard.is_none()
+            && let Err(error) = self.log.write_directly(|finished| transport.wake_on(finished))
+        {
+            tracing::debug!(%error, "the log does not use direct writes");
+        }
+    }
+
+    /// See [`Log::index_history`].
+    pub(crate) fn index_history(&mut self) -> Result<(), LogError> {
+        self.log.index_history()
     }
 
     /// Read-only access to the log.
@@ -251,6 +269,7 @@ impl ReplicaLog {
         if std::mem::replace(&mut self.unsynced, self.log.unsynced_bytes()) == Some(0) {
             self.window.begin(now);
         }
+        self.window.on_admitted(self.unsynced.unwrap_or(0));
     }
 
     /// Durably records that checkpoints have replaced the entries below `first` (rule K4). The

@@ -3,6 +3,7 @@
 pub(super) mod bootstrap;
 pub(super) mod error;
 mod first_round;
+pub(super) mod needed_log;
 
 use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
 use crate::client::outcome::Reason;

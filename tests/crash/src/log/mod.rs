@@ -1,6 +1,7 @@
 //! Plugs the durable log into the crash explorer.
 
 mod flips;
+mod history;
 mod migration;
 mod model;
 mod mutants;
@@ -27,6 +28,7 @@ pub struct LogSubject {
     profile: Profile,
     segment_bytes: u64,
     has_large_entries: bool,
+    has_direct_writes: bool,
 }
 
 impl LogSubject {
@@ -41,6 +43,7 @@ impl LogSubject {
         },
         segment_bytes: 16 << 10,
         has_large_entries: false,
+        has_direct_writes: false,
     };
 
     /// File with pages, synced by the writing thread.
@@ -53,6 +56,7 @@ impl LogSubject {
         },
         segment_bytes: 48 << 10,
         has_large_entries: false,
+        has_direct_writes: false,
     };
 
     /// Disk with sectors and group commit.
@@ -65,7 +69,11 @@ impl LogSubject {
         },
         segment_bytes: 48 << 10,
         has_large_entries: false,
+        has_direct_writes: false,
     };
+
+    /// The same, but small batches bypass the sync thread.
+    pub const DIRECT: Self = Self { has_direct_writes: true, ..Self::FILE };
 
     /// The same with the smallest segments, and a workload in which many entries exceed them.
     #[must_use]
@@ -119,6 +127,9 @@ impl Subject for LogSubject {
         model: &Model,
         continues: bool,
     ) -> Result<(), String> {
+        if continues {
+            history::check(self, recorder)?;
+        }
         let mut run = Run::open(self, recorder, model)?;
         if continues {
             run.append_records()?;

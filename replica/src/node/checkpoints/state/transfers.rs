@@ -5,7 +5,7 @@ use crate::checkpoint::Job;
 use crate::client::deadlines::TimedReply;
 use crate::node::checkpoints::receivers::Stage;
 use quorate_consensus::{Nanos, NodeId, Slot};
-use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId};
+use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, Lsn};
 
 /// How long the status reports a failed snapshot. A peer that still needs one asks again sooner.
 const SNAPSHOT_ERROR_TIME: Nanos = Nanos::from_millis(60_000);
@@ -72,6 +72,14 @@ impl Checkpoints {
             if let Some(storage) = &mut self.storage {
                 storage.on_no_peer_waiting();
             }
+        }
+    }
+
+    /// Lifts the bandwidth limit while a snapshot is on its way and nothing is being written.
+    pub(in crate::node::checkpoints) fn use_lull(&mut self, appended: Lsn, now: Nanos) {
+        let has_transfer = self.fetch.is_active() || !self.receivers.is_empty();
+        if let Some(is_unthrottled) = self.lull.update(has_transfer, appended, now) {
+            self.worker.set_unthrottled(is_unthrottled);
         }
     }
 

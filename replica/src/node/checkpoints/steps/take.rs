@@ -35,6 +35,10 @@ impl Running<'_> {
     pub(crate) fn consider_checkpoint(&mut self) {
         let now = self.parts.env.now();
         self.parts.checkpoints.expire_receivers(now);
+        // A shard cannot tell whether the others on its disk are idle too.
+        if self.parts.env.options.internal.shard.is_none() {
+            self.parts.checkpoints.use_lull(self.parts.log.get().appended(), now);
+        }
         self.parts.checkpoints.check_progress(now);
         self.parts.checkpoints.comparisons.advance(now);
         let snapshot = self.consider_storage();
@@ -348,6 +352,10 @@ impl Running<'_> {
 
         self.parts.application.change(|state| state.machine = machine);
         let has_failed_before = self.parts.application.restore_error.take().is_some();
+        if let Ok(restored) = &result {
+            let applied = self.core.applied_slot();
+            self.extend_log_for_replay(restored.as_ref().map_or(applied, |it| it.head.id.slot));
+        }
         match result {
             Ok(Some(restored)) => self.adopt(restored),
             Ok(None) if has_failed_before => {

@@ -1,0 +1,198 @@
+//! Opens a log, and chooses the threads that do its work.
+
+use super::{Grouped, Log, Writer};
+use crate::api::{LogOptions, LogStatistics, Lsn, Needed, Recovered};
+use crate::error::OpenError;
+use crate::maintenance::{Maintenance, MaintenanceThread};
+use crate::medium::{Medium, open_medium};
+use crate::recovery::{self, Segment};
+use crate::segments::{SegmentAllocator, segment_name};
+use crate::sync::direct::DirectWrites;
+use crate::sync::staging::Staging;
+use crate::sync::sync_thread::{SyncDriver, SyncSteps, SyncThread};
+use crate::sync::worker::Wake;
+use quorate_consensus::Incarnation;
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+impl Log {
+    /// Opens the log in `options.directory`, formatting the directory if it is empty.
+    ///
+    /// If a new log is formatted, it gets the incarnation `fresh`. An existing log keeps its
+    /// segment size. `wake` is called on the sync thread whenever a sync finishes; backends without
+    /// a sync thread never call it.
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub fn open(
+        options: &LogOptions,
+        fresh: Incarnation,
+        wake: Arc<dyn Fn() + Send + Sync>,
+    ) -> Result<(Self, Recovered), OpenError> {
+        let medium = open_medium(options.medium, &options.directory)?;
+        Self::open_on(medium, options, fresh, wake)
+    }
+
+    /// Opens the log on `medium`. `options.directory` and `options.medium` are ignored.
+    ///
+    /// # Errors
+    /// Same as [`Log::open`].
+    pub fn open_on(
+        medium: Arc<dyn Medium>,
+        options: &LogOptions,
+        fresh: Incarnation,
+        wake: Arc<dyn Fn() + Send + Sync>,
+    ) -> Result<(Self, Recovered), OpenError> {
+        Self::open_with(medium, options, fresh, wake, SyncDriver::Thread, Needed::ALL)
+    }
+
+    /// Opens the log on `medium` without a sync thread, for simulators.
+    ///
+    /// The caller runs the sync thread's tasks one by one with [`SyncSteps::step`]. If the disk is
+    /// full, each call to [`Log::durable`] retries the write.
+    ///
+    /// # Errors
+    /// Same as [`Log::open`].
+    pub fn open_stepped(
+        medium: Arc<dyn Medium>,
+        options: &LogOptions,
+        fresh: Incarnation,
+        steps: &SyncSteps,
+    ) -> Result<(Self, Recovered), OpenError> {
+        let driver = SyncDriver::Steps(steps);
+        Self::open_with(medium, options, fresh, Arc::new(|| {}), driver, Needed::ALL)
+    }
+
+    /// Like [`Log::open_on`], but `driver` runs the syncs, and recovery only reads the part of the
+    /// log that is `needed`.
+    ///
+    /// # Errors
+    /// Same as [`Log::open`].
+    pub fn open_with(
+        medium: Arc<dyn Medium>,
+        options: &LogOptions,
+        fresh: Incarnation,
+        wake: Arc<dyn Fn() + Send + Sync>,
+        driver: SyncDriver<'_>,
+        needed: Needed,
+    ) -> Result<(Self, Recovered), OpenError> {
+        let steps = match driver {
+            SyncDriver::Steps(steps) => Some(steps),
+            SyncDriver::Thread | SyncDriver::Executor(_) => None,
+        };
+
+        let opened = recovery::open(&medium, options, fresh, needed)?;
+        let allocator = Arc::new(opened.allocator);
+        let writer = Writer::new(&medium, &allocator, &opened.segments, wake, driver)?;
+        let mut log = Self {
+            medium,
+            geometry: opened.geometry,
+            allocator,
+            segments: opened.segments,
+            index: opened.index,
+            skipped: opened.skipped,
+            was_read: AtomicBool::new(false),
+            writer,
+            maintenance: None,
+            milestone: 0,
+            epoch: opened.epoch,
+            end: opened.end,
+            offset: opened.offset,
+            batch: None,
+            durable_end: opened.end,
+            promised: opened.recovered.promised,
+            commit_slot: opened.recovered.commit_slot,
+            last_slot: opened.recovered.last_slot,
+            appended: Lsn(0),
+            durable: Lsn(0),
+            statistics: LogStatistics::default(),
+            poisoned: None,
+            full: None,
+            ends_in_gap: opened.recovered.end_lost,
+            buggify: steps.map(|steps| steps.buggify.clone()).unwrap_or_default(),
+        };
+
+        // The first header after a gap bounds what the gap may have contained, and so determines
+        // which slots count as corrupt. A gap at the end of the log has no such header yet, so
+        // recovery used the current promise as the bound. We write that promise down now. If the
+        // next record were a higher promise instead, the next recovery would distrust entries that
+        // this one trusted, and that repair therefore never replaced.
+        if log.ends_in_gap {
+            // If the disk is full, the next append tries again. Any other error poisons the log,
+            // and the next call reports it.
+            let _ = log.repeat_promise();
+        }
+        Ok((log, opened.recovered))
+    }
+
+    /// Hands segment creation and removal over to a thread of the caller's choice.
+    ///
+    /// `notify` is called whenever [`Maintenance`] has work, from either the log's thread or its
+    /// sync thread. If the caller does not get to the work in time, the log does it itself.
+    pub fn maintenance(&self, notify: Arc<dyn Fn() + Send + Sync>) -> Maintenance {
+        Maintenance::new(Arc::clone(&self.allocator), notify)
+    }
+
+    /// Like [`Log::maintenance`], but starts a thread whenever there is work.
+    pub fn maintain_in_background(&mut self) {
+        let allocator = Arc::clone(&self.allocator);
+        self.maintenance.get_or_insert_with(|| MaintenanceThread::new(allocator));
+    }
+
+    /// Lets small batches bypass the sync thread and the page cache, whenever that is faster.
+    ///
+    /// Such a batch does not call the log's `wake` function. Instead, the descriptor that is passed
+    /// to `watch` becomes readable, and the caller must then call [`Log::durable`].
+    ///
+    /// # Errors
+    /// If the backend, the kernel or the file system does not support it, or if `watch` fails. The
+    /// sync thread then keeps writing all batches.
+    pub fn write_directly(
+        &mut self,
+        watch: impl FnOnce(BorrowedFd<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let created = |segment: &Segment| Some((segment.number, segment.area.clone()?));
+        let (Writer::Grouped(grouped), Some((number, area))) =
+            (&mut self.writer, self.segments.back().and_then(created))
+        else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
+        if !grouped.thread.is_idle() {
+            return Err(io::ErrorKind::ResourceBusy.into());
+        }
+
+        let writer = self.medium.direct_writer()?;
+        let mut direct = DirectWrites::new(writer, Arc::clone(&self.allocator));
+        direct.open(number, &area)?;
+        direct.descriptor().map_or(Ok(()), watch)?;
+        // Reads during the startup do not mean that a reader follows the log.
+        *self.was_read.get_mut() = false;
+        area.evict(self.offset, area.bytes());
+        grouped.thread.set_direct(direct);
+        Ok(())
+    }
+}
+
+impl Writer {
+    fn new(
+        medium: &Arc<dyn Medium>,
+        allocator: &Arc<SegmentAllocator>,
+        segments: &VecDeque<Segment>,
+        wake: Wake,
+        driver: SyncDriver<'_>,
+    ) -> Result<Self, OpenError> {
+        let current = segments.back().and_then(|last| Some((last.number, last.area.clone()?)));
+        let current = match current {
+            Some(current) if medium.profile().sync_thread => current,
+            _ => return Ok(Self::Direct(Staging::default())),
+        };
+        let path = medium.path(&segment_name(current.0));
+        let thread = SyncThread::start(Arc::clone(allocator), current, wake, driver)
+            .map_err(|source| OpenError::Io { action: "start a thread for", path, source })?;
+        let staged = Arc::default();
+        Ok(Self::Grouped(Grouped { thread, staged, spare: None, flush_wanted: false }))
+    }
+}
