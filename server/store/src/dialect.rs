@@ -5,21 +5,28 @@
 //! keeps both behaviours, and chooses between them with a [`Dialect`]. `tests/dialects.rs` shows
 //! every difference.
 
-/// Whose answers the store gives where Redis and Valkey, or our earlier choices, differ.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The behaviour of one application version. Each differs from the one before it as described.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Dialect {
     /// Application version 1, which mostly follows Redis 7.0.
     Original,
-    /// Application version 2, which follows Valkey 9.1.
+    /// Application version 2, which follows Valkey 9.1 where that differs.
     Valkey,
+    /// Application version 3. An edit of a string is no longer charged for a copy, and the error
+    /// for a string that grows too long states the limit.
+    InPlaceEdits,
 }
 
 impl Dialect {
     pub(crate) fn of(version: u32) -> Self {
-        if version < 2 { Self::Original } else { Self::Valkey }
+        match version {
+            ..2 => Self::Original,
+            2 => Self::Valkey,
+            _ => Self::InPlaceEdits,
+        }
     }
 
     pub(crate) fn is_valkey(self) -> bool {
-        self == Self::Valkey
+        self >= Self::Valkey
     }
 }

@@ -49,7 +49,7 @@ pub(crate) const MODIFICATIONS_MAX: u64 = 1 << 61;
 /// What is left of a key that was taken out of its table.
 pub(crate) struct Removed {
     /// Only present if the caller asked for it, or if it is large.
-    value: Option<Value>,
+    pub(crate) value: Option<Value>,
     deadline_ms: u64,
     hash: u64,
     version: u64,
@@ -498,9 +498,13 @@ impl Store {
 
     /// Sets the deadline of an existing key (0 for none). A deadline in the past removes the key.
     pub(crate) fn set_deadline(&mut self, key: &[u8], deadline_ms: u64) {
-        if let Some((value, _)) = self.take_entry(key, self.is_past(deadline_ms)) {
-            self.put_until(key, NewValue::Moved(value), deadline_ms);
-        }
+        let is_final = self.is_past(deadline_ms);
+        let change = |store: &mut Self| {
+            if let Some((value, _)) = store.take_entry(key, is_final) {
+                store.put_until(key, NewValue::Moved(value), deadline_ms);
+            }
+        };
+        if is_final { change(self) } else { self.keeping_value(key, [], change) }
     }
 
     /// Removes a key at the request of a client. Returns whether it existed.
@@ -512,19 +516,30 @@ impl Store {
         existed
     }
 
-    /// Modifies a key's value in place. A missing key starts out with an empty value. The caller
-    /// must already have rejected keys of other types, because this would overwrite them.
-    pub(crate) fn grow<R>(&mut self, key: &[u8], change: impl FnOnce(&mut BytesMut) -> R) -> R {
-        self.count_copy(key);
-        let (value, deadline_ms) = match self.take_entry(key, false) {
-            Some((Value::String(value), deadline_ms)) => (value, deadline_ms),
-            _ => Default::default(),
-        };
-        // This only copies the value if something else still references it.
-        let mut value = BytesMut::from(value);
-        let result = change(&mut value);
-        self.put_until(key, NewValue::Moved(Value::String(value.freeze())), deadline_ms);
-        result
+    /// Pads a string with zeros to at least `length`, and writes each part at its offset, in place.
+    /// A missing key starts out with an empty value. The caller must already have rejected keys of
+    /// other types, because this would overwrite them.
+    pub(crate) fn overwrite<'a>(
+        &mut self,
+        key: &[u8],
+        length: usize,
+        parts: impl IntoIterator<Item = (usize, &'a [u8])> + Clone,
+    ) {
+        self.count_legacy_work(key);
+        let ranges = parts.clone().into_iter().map(|(offset, part)| offset..offset + part.len());
+        self.keeping_value(key, ranges, |store| {
+            let (value, deadline_ms) = match store.take_entry(key, false) {
+                Some((Value::String(value), deadline_ms)) => (value, deadline_ms),
+                _ => Default::default(),
+            };
+            // This only copies the value if something else still references it.
+            let mut value = BytesMut::from(value);
+            value.resize(length.max(value.len()), 0);
+            for (offset, part) in parts {
+                value[offset..][..part.len()].copy_from_slice(part);
+            }
+            store.put_until(key, NewValue::Moved(Value::String(value.freeze())), deadline_ms);
+        });
     }
 
     /// Removes a key. Returns whether it existed.

@@ -233,7 +233,8 @@ fn reply_that_exceeds_the_limit_becomes_an_error() {
     run(&mut store, &format!("set k {value}"));
     assert_eq!(query(&store, 1, "mget k k"), format!("-{REPLY_TOO_LONG}"));
 
-    let long = "-ERR string exceeds maximum allowed size (proto-max-bulk-len)";
+    let long = "-ERR string exceeds maximum allowed size (an edit can grow a string to 100 bytes. \
+                Split it across several keys)";
     assert_eq!(run(&mut store, "append k y"), long);
     assert_eq!(run(&mut store, &format!("setrange k {} y", i64::MAX)), long);
 

@@ -358,14 +358,7 @@ impl Store {
             let encoded = settled.as_deref().unwrap_or(command);
             let (database, rest) = split_database(encoded);
             let Some(script) = Command::decode(rest).ok().filter(has_script) else {
-                let reply = &mut BytesMut::new();
-                self.journal.copied_bytes = 0;
-                work += self.apply(now_ms, encoded, reply);
-                // Under a savepoint, modifying a string in place copies it. Only the leader pays
-                // for that, so it is not part of any replicated work count, but it must still count
-                // towards ending this batch. As in a transaction's budget, one byte counts as one
-                // nanosecond.
-                work += Duration::from_nanos(self.journal.copied_bytes as u64);
+                work += self.apply(now_ms, encoded, &mut BytesMut::new());
                 replacements.push(settled);
                 continue;
             };

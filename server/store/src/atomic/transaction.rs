@@ -43,7 +43,7 @@ impl Store {
 
         let before = self.size();
         let end = reply.len().saturating_add(budget.reply_bytes);
-        self.journal.copied_bytes = 0;
+        self.journal.legacy_work = 0;
         let run = |store: &mut Self| {
             for command in commands.iter() {
                 let start = reply.len();
@@ -73,7 +73,7 @@ impl Store {
         }
         budget.headroom = self.headroom();
         self.write(&command, budget, reply)?;
-        budget.spend(std::mem::take(&mut self.journal.copied_bytes) as u64)?;
+        budget.spend(std::mem::take(&mut self.journal.legacy_work))?;
         self.check_hard_limit(Resource::Memory, before)
     }
 

@@ -4,7 +4,6 @@
 //! Bit 0 is the most significant bit of the first byte. Bits past the end read as 0, and writing to
 //! them extends the string.
 
-use super::call::TOO_LONG;
 use super::call::{Call, Outcome, SYNTAX, choose, integer, is, ranks};
 use crate::data::collection::Kind;
 use crate::data::database::Database;
@@ -185,7 +184,7 @@ fn write(store: &mut Store, call: &mut Call<'_>, accesses: &[(Field, Access)]) -
     let length = written_length(accesses);
     let growth = length.saturating_sub(draft.stored.len());
     if growth > 0 && length > store.limits.max_value_bytes {
-        return Err(TOO_LONG.into());
+        return call.too_long(store.limits.max_value_bytes);
     }
     call.reserve(growth)?;
     call.spend_visit(growth)?;
@@ -193,10 +192,8 @@ fn write(store: &mut Store, call: &mut Call<'_>, accesses: &[(Field, Access)]) -
 
     let changed = draft.changed;
     if growth > 0 || !changed.is_empty() {
-        store.grow(call.key(), |bytes| {
-            bytes.resize(length.max(bytes.len()), 0);
-            changed.into_iter().for_each(|(index, byte)| bytes[index] = byte);
-        });
+        let parts = changed.iter().map(|(index, byte)| (*index, std::slice::from_ref(byte)));
+        store.overwrite(call.key(), length, parts);
         store.notify("setbit", call.key());
     }
     Ok(())

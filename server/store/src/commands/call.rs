@@ -24,9 +24,6 @@ use std::ops::Range;
 pub(crate) const WRONG_TYPE: &str =
     "WRONGTYPE Operation against a key holding the wrong kind of value";
 pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
-/// This is Redis' exact message, even though `proto-max-bulk-len` does not raise this limit in
-/// Quorate.
-pub(super) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 pub(super) const SYNTAX: &str = "ERR syntax error";
 pub(super) const NOT_POSITIVE: &str = "ERR value is out of range, must be positive";
 
@@ -244,11 +241,8 @@ impl<'a> Call<'a> {
         self.finish(Token::Double(self.format_score(score).as_bytes()))
     }
 
-    pub(super) fn format_score(&self, score: f64) -> String {
-        match self.dialect {
-            Dialect::Original => format_double(score, 17),
-            Dialect::Valkey => format_shortest(score),
-        }
+    pub(super) fn format_score(&self, score: f64) -> Printed {
+        if self.dialect.is_valkey() { format_shortest(score) } else { format_double(score, 17) }
     }
 
     /// Adds two numbers for `INCRBYFLOAT`. The outer error is a hard limit.
@@ -259,6 +253,17 @@ impl<'a> Call<'a> {
         let mut digits = 0;
         let sum = extended::add(a, b, &mut digits);
         self.spend(DIGIT_WORK * digits).map(|()| sum)
+    }
+
+    /// The error for an edit that would make a string longer than `bytes_max`.
+    pub(super) fn too_long<T>(&self, bytes_max: usize) -> Outcome<T> {
+        let limit = if self.dialect < Dialect::InPlaceEdits {
+            // Redis' text, although that setting has no effect on this limit.
+            "proto-max-bulk-len".into()
+        } else {
+            format!("an edit can grow a string to {bytes_max} bytes. Split it across several keys")
+        };
+        Err(format!("ERR string exceeds maximum allowed size ({limit})").into())
     }
 
     pub(super) fn wrong_arity<T>(&self) -> Outcome<T> {

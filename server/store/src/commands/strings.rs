@@ -7,7 +7,7 @@
 //! A command that returns the old value writes its reply before making any change. That way it has
 //! no effect if the key has the wrong type or the reply is too long.
 
-use super::call::{Call, NOT_AN_INTEGER, Outcome, SYNTAX, TOO_LONG, integer, is};
+use super::call::{Call, NOT_AN_INTEGER, Outcome, SYNTAX, integer, is};
 use crate::data::database::Database;
 use crate::data::page::NewValue;
 use crate::formats::reply::Token;
@@ -318,10 +318,11 @@ pub(super) fn append(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let tail = call.args[1];
     let old_length = store.string(key)?.map(<[u8]>::len);
     let length = old_length.unwrap_or(0) + tail.len();
+    let bytes_max = store.limits.max_value_bytes;
     match old_length {
         None => store.put(key, tail),
-        Some(_) if length > store.limits.max_value_bytes => return Err(TOO_LONG.into()),
-        Some(_) => store.grow(key, |bytes| bytes.extend_from_slice(tail)),
+        Some(_) if length > bytes_max => return call.too_long(bytes_max),
+        Some(end) => store.overwrite(key, length, [(end, tail)]),
     }
     store.notify("append", key);
     call.count(length)
@@ -339,18 +340,17 @@ pub(super) fn set_range(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         return call.count(old_length);
     }
 
-    let end = offset.checked_add(part.len()).filter(|end| *end <= store.limits.max_value_bytes);
-    let end = end.ok_or(TOO_LONG)?;
+    let end = offset.saturating_add(part.len());
+    if end > store.limits.max_value_bytes {
+        return call.too_long(store.limits.max_value_bytes);
+    }
     // The zero padding before the offset doesn't come from the request, so we have to reserve
     // headroom for it.
     let gap = offset.saturating_sub(old_length);
     call.reserve(gap)?;
     call.spend_visit(gap)?;
 
-    store.grow(key, |bytes| {
-        bytes.resize(end.max(old_length), 0);
-        bytes[offset..end].copy_from_slice(part);
-    });
+    store.overwrite(key, end, [(offset, part)]);
     store.notify("setrange", key);
     call.count(end.max(old_length))
 }

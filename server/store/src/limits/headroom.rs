@@ -11,7 +11,7 @@
 //!
 //! * Most writes add little more than their own arguments. If even that much could exceed the hard
 //!   limit, the write runs under a savepoint so that it can be undone. We avoid the savepoint
-//!   otherwise, because it forces in-place changes to copy the value.
+//!   otherwise, because it forces a change to copy part of a collection's tree.
 //! * A write that can produce more data than its arguments contain deducts that data from its
 //!   [`Headroom`] as it goes. It therefore fails before it has allocated the memory.
 //!
@@ -292,10 +292,10 @@ impl Store {
         reply: &mut BytesMut,
     ) -> Outcome {
         let before = self.size();
-        self.journal.copied_bytes = 0;
+        self.journal.legacy_work = 0;
         self.atomically(|store| {
             store.write(command, budget, reply)?;
-            budget.spend(std::mem::take(&mut store.journal.copied_bytes) as u64)?;
+            budget.spend(std::mem::take(&mut store.journal.legacy_work))?;
             store.check_hard_limits(before)
         })
     }

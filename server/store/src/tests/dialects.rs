@@ -59,8 +59,8 @@ fn each_version_keeps_its_replies() {
         (&consumers("xautoclaim s g c 0 0"), "", "name c pending 0 idle 0"),
         (&consumers("xclaim s g c 0 1-1"), "", "name c pending 0 idle 0"),
     ] {
-        let replies = [1, 2].map(|version| last_reply(&mut store_of(version), commands));
-        assert_eq!(replies, [original, valkey], "{commands}");
+        let replies = [1, 2, 3].map(|version| last_reply(&mut store_of(version), commands));
+        assert_eq!(replies, [original, valkey, valkey], "{commands}");
     }
 }
 

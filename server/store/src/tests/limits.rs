@@ -88,12 +88,44 @@ fn unpacking_spends_the_budget() {
 }
 
 #[test]
-fn a_transaction_pays_once_for_the_copy_of_a_string_that_it_changes() {
+fn a_transaction_pays_for_the_length_of_an_edited_string_only_before_version_3() {
+    let cost = |version, commands: &[&str]| {
+        let mut store = Store::default();
+        store.set_version(version);
+        run(&mut store, "setrange bits 3999999 x");
+        store.apply(1, &exec(&[], commands), &mut BytesMut::new()).as_nanos()
+    };
+    let edits = ["setbit bits 7 1"; 1_000];
+    let after_expire = [&["expire bits 9"], &edits[..]].concat();
+    for version in [1, 2] {
+        assert_eq!(cost(version, &edits), cost(3, &edits) + 4_000_000);
+        assert_eq!(cost(version, &after_expire), cost(3, &after_expire));
+    }
+    assert!(cost(3, &edits) < 4_000_000);
+}
+
+/// With `TYPE`, a step visits every page in hash order.
+#[test]
+fn scan_that_skips_pages_has_the_same_replies_and_work() {
     let mut store = Store::default();
-    run(&mut store, "setrange bits 4000000 x");
-    let changes = exec(&[], &["setbit bits 7 1"; 1_000]);
-    let work = store.apply(1, &changes, &mut BytesMut::new());
-    assert!((4..8).contains(&work.as_millis()), "{work:?}");
+    for key in 0..4_000 {
+        let expiry = if key % 3 == 0 { " px 1" } else { "" };
+        run(&mut store, &format!("set {key}{} v{expiry}", "x".repeat(key % 7)));
+    }
+    // This leaves a few expired keys in the table.
+    store.advance(2);
+    let mut step = |arguments: String| {
+        let mut reply = BytesMut::new();
+        let work = store.apply(2, &format!("scan {arguments}").encoded(), &mut reply);
+        (show(&reply), work)
+    };
+    for cursor in [0, 1u64 << 46, 123_456_789_012_345] {
+        for (pattern, count) in [("none*", 100), ("*77*", 1_000), ("1?3*", 9_999), ("*", 50)] {
+            let arguments = format!("{cursor} match {pattern} count {count}");
+            let visited = step(format!("{arguments} type string"));
+            assert_eq!(step(format!("{arguments} count {count}")), visited, "{arguments}");
+        }
+    }
 }
 
 #[test]

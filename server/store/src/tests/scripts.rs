@@ -109,7 +109,7 @@ fn script_in_a_transaction_adds_nothing_to_a_full_store() {
 }
 
 #[test]
-fn the_copies_that_a_run_ahead_needs_end_its_batch() {
+fn edits_of_long_strings_leave_time_for_a_script() {
     let mut store = Store::default();
     let mut batch = Vec::new();
     for key in 0..6 {
@@ -117,7 +117,7 @@ fn the_copies_that_a_run_ahead_needs_end_its_batch() {
         batch.push(format!("setrange {key} 0 y").encoded());
     }
     batch.push(script(0));
-    assert!(resolve(&mut store, &batch, 1_000).iter().all(Option::is_none));
+    assert!(matches!(resolve(&mut store, &batch, 1_000)[..], [.., Some(_)]));
 }
 
 /// A fake interpreter that runs these commands, and replies with the extra time that they earned in
