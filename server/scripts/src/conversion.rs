@@ -23,15 +23,6 @@ pub(crate) fn number(value: &Value) -> Option<f64> {
     }
 }
 
-/// Prints a number that is passed to `redis.call`.
-fn format_argument(number: f64) -> String {
-    match number.is_nan() && number.is_sign_negative() {
-        true => "-nan".into(),
-        // The addition turns -0 into 0.
-        false => format_shortest(number + 0.0),
-    }
-}
-
 /// Converts a number as x86 does, where NaN and numbers out of range become the lowest integer.
 fn truncate(number: f64) -> i64 {
     if number < -(i64::MIN as f64) { number as i64 } else { i64::MIN }
@@ -56,7 +47,9 @@ pub(crate) fn take_arguments(
                 limits.check_length(args.total_bytes() + text.len())?;
                 args.push(&text);
             }
-            (_, Some(number)) => args.push(format_argument(number).as_bytes()),
+            (_, Some(number)) if number.is_nan() && number.is_sign_negative() => args.push(b"-nan"),
+            // The addition turns -0 into 0.
+            (_, Some(number)) => args.push(format_shortest(number + 0.0).as_bytes()),
             _ => error = Some("ERR Lua redis lib command arguments must be strings or integers"),
         }
     }

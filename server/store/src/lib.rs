@@ -50,7 +50,7 @@ pub use formats::{frame, rdb};
 pub use limits::budget::{Limits, TIME_LIMIT_RANGE_MS};
 pub use limits::disks::{DISK_LIMIT_LIFETIME_MS, DISK_LOW, DiskLimit};
 pub use limits::headroom::Resource;
-pub use number::{FloatError, add_decimals, format_double, parse_integer};
+pub use number::{FloatError, Printed, add_decimals, format_double, parse_integer};
 pub use shortest::format_shortest;
 pub use store::Store;
 pub use subscriptions::{SubscriptionKind, Subscriptions};

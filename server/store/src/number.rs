@@ -4,6 +4,7 @@
 //! architecture. Nothing here depends on the C library, or on the `long double` type that Redis
 //! uses.
 
+use core::fmt::NumBuffer;
 use std::fmt::Write as _;
 
 /// Fractional digits of `INCRBYFLOAT`, as in Redis' `%.17Lf`.
@@ -12,6 +13,8 @@ pub(crate) const FRACTION_DIGITS: usize = 17;
 const ONE: i128 = 100_000_000_000_000_000;
 /// Bound of fixed-point numbers: 10^20. The sum of two cannot overflow.
 const FIXED_LIMIT: i128 = ONE * 100_000_000_000_000_000_000;
+/// No printed `f64` is longer.
+const NUMBER_BYTES_MAX: usize = 32;
 /// The longest text accepted as a float, as in Redis.
 const MAX_FLOAT_TEXT_BYTES: usize = 5 * 1024;
 
@@ -48,27 +51,80 @@ pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
     (number.is_finite() || text.contains(['i', 'I'])).then_some(number)
 }
 
+/// A printed number, which needs no allocation.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Printed {
+    bytes: [u8; NUMBER_BYTES_MAX],
+    len: usize,
+}
+
+impl Printed {
+    /// The text.
+    #[inline]
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes[..self.len]
+    }
+
+    #[inline]
+    pub(crate) fn of(text: &str) -> Self {
+        let mut printed = Self::default();
+        printed.push(text.bytes());
+        printed
+    }
+
+    /// Lays out digits, of which the first stands for 10^`exponent`, with the point or zeros that
+    /// they need.
+    #[inline]
+    pub(crate) fn positional(is_negative: bool, digits: &str, exponent: i32) -> Self {
+        let mut printed = Self::of(if is_negative { "-" } else { "" });
+        let zeros = |count| std::iter::repeat_n(b'0', count);
+        let mut digits = digits.bytes();
+        if let Ok(last) = usize::try_from(exponent) {
+            printed.push((0..=last).map(|_| digits.next().unwrap_or(b'0')));
+            printed.push((digits.len() > 0).then_some(b'.'));
+        } else {
+            printed.push(*b"0.");
+            printed.push(zeros((-exponent - 1) as usize));
+        }
+        printed.push(digits);
+        printed
+    }
+
+    /// The same in scientific notation, with at least `width` digits in the exponent.
+    pub(crate) fn scientific(is_negative: bool, digits: &str, exponent: i32, width: usize) -> Self {
+        let mut printed = Self::positional(is_negative, digits, 0);
+        printed.push(format!("e{exponent:+0width$}", width = width + 1).bytes());
+        printed
+    }
+
+    #[inline]
+    fn push(&mut self, text: impl IntoIterator<Item = u8>) {
+        for byte in text {
+            self.bytes[self.len] = byte;
+            self.len += 1;
+        }
+    }
+}
+
 /// Prints a number as C's `%.Ng` with N = `digits`, from 1 to 17, on every architecture.
-pub fn format_double(number: f64, digits: usize) -> String {
+pub fn format_double(number: f64, digits: usize) -> Printed {
     // Integers with few enough digits are common, and much faster to print. -0 keeps its sign.
     let integer = number as i64;
     let is_exact = (integer as f64).to_bits() == number.to_bits();
     if is_exact && integer.unsigned_abs() < 10u64.pow(digits.min(17) as u32) {
-        return integer.to_string();
+        return Printed::of(integer.format_into(&mut NumBuffer::new()));
     }
     let scientific = format!("{number:.*e}", digits - 1);
     let Some((mantissa, exponent)) = scientific.split_once('e') else {
-        return scientific.to_ascii_lowercase();
+        return Printed::of(&scientific.to_ascii_lowercase());
     };
-    let trim = |text: &str| match text.contains('.') {
-        true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
-        false => text.to_owned(),
-    };
-    match exponent.parse::<i32>().unwrap_or(0) {
-        exponent if (-4..digits as i32).contains(&exponent) => {
-            trim(&format!("{number:.*}", (digits as i32 - 1 - exponent) as usize))
-        }
-        exponent => format!("{}e{exponent:+03}", trim(mantissa)),
+    let exponent = exponent.parse::<i32>().unwrap_or(0);
+    let mantissa = mantissa.replace(['-', '.'], "");
+    let significant = &mantissa[..mantissa.trim_end_matches('0').len().max(1)];
+    if (-4..digits as i32).contains(&exponent) {
+        Printed::positional(number.is_sign_negative(), significant, exponent)
+    } else {
+        Printed::scientific(number.is_sign_negative(), significant, exponent, 2)
     }
 }
 

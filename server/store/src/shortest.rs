@@ -5,6 +5,9 @@
 //! the shortest that do. Rust's own formatting and the `dtoa` crate therefore print some numbers
 //! differently than Valkey. Replicas also compare these digits, so no upgrade may change them.
 
+use crate::number::Printed;
+use core::fmt::NumBuffer;
+
 /// The exponent of the first of `POWERS`, and the distance between two of them.
 const FIRST_POWER: i32 = -348;
 const POWER_STEP: i32 = 8;
@@ -33,34 +36,29 @@ const fn power_of_ten(mut power: i32) -> (u64, i32) {
 }
 
 /// Prints a number as Valkey prints a score.
-pub fn format_shortest(number: f64) -> String {
+pub fn format_shortest(number: f64) -> Printed {
     let integer = number as i64;
     if (integer as f64).to_bits() == number.to_bits() && integer.unsigned_abs() <= 1 << 62 {
-        return integer.to_string();
+        return Printed::of(integer.format_into(&mut NumBuffer::new()));
     }
     if number == 0.0 || !number.is_finite() {
-        return number.to_string().to_ascii_lowercase();
+        return Printed::of(&number.to_string().to_ascii_lowercase());
     }
 
     let (digits, scale) = grisu2(number.abs());
-    let digits = digits.to_string();
+    let mut buffer = NumBuffer::new();
+    let digits = digits.format_into(&mut buffer);
     // The first digit stands for 10^`exponent`.
     let exponent = digits.len() as i32 + scale - 1;
-    let sign = if number < 0.0 { "-" } else { "" };
-    let zeros = |count: i32| "0".repeat(count as usize);
-    match scale {
-        0..8 => format!("{sign}{digits}{}", zeros(scale)),
-        ..0 if scale > -7 || exponent.abs() < 4 => match usize::try_from(exponent) {
-            Ok(last) => format!("{sign}{}.{}", &digits[..=last], &digits[last + 1..]),
-            Err(_) => format!("{sign}0.{}{digits}", zeros(-exponent - 1)),
-        },
-        _ if digits.len() == 1 => format!("{sign}{digits}e{exponent:+}"),
-        _ => format!("{sign}{}.{}e{exponent:+}", &digits[..1], &digits[1..]),
+    if (-6..8).contains(&scale) || (scale < 0 && exponent.abs() < 4) {
+        Printed::positional(number < 0.0, digits, exponent)
+    } else {
+        Printed::scientific(number < 0.0, digits, exponent, 1)
     }
 }
 
 /// Returns `(digits, scale)` such that `digits` × 10^`scale` reads back as this positive number.
-fn grisu2(number: f64) -> (u128, i32) {
+fn grisu2(number: f64) -> (u64, i32) {
     const HIDDEN_BIT: u64 = 1 << 52;
     let (significand, exponent) = match (number.to_bits() % HIDDEN_BIT, number.to_bits() >> 52) {
         (fraction, 0) => (fraction, -1074),
@@ -83,31 +81,37 @@ fn grisu2(number: f64) -> (u128, i32) {
             bits => break bits,
         }
     };
-    let scaled = |it: u64| (u128::from(it) * u128::from(POWERS[index].0) + (1 << 63)) >> 64;
+    let power = u128::from(POWERS[index].0);
+    let scaled = |it: u64| ((u128::from(it) * power + (1 << 63)) >> 64) as u64;
     let mut rest = scaled(middle + above) - 1;
     let mut width = rest - (scaled(middle - below) + 1);
     let mut distance = rest - scaled(middle);
 
-    // Take digits of the upper bound until they are within the interval. `unit` is the value of
-    // the latest digit.
-    let mut scale = 10 - (FIRST_POWER + POWER_STEP * index as i32);
-    let mut unit = 10u128.pow(10) << fraction_bits;
+    // Take digits of the upper bound until they are within the interval. The latest digit counts
+    // multiples of `place`.
+    let whole_digits = (rest >> fraction_bits).ilog10() + 1;
+    let mut scale = whole_digits as i32 - (FIRST_POWER + POWER_STEP * index as i32);
+    let mut place = 10u64.pow(whole_digits);
     let mut digits = 0;
     loop {
-        let is_fraction = unit == 1 << fraction_bits;
-        if is_fraction {
+        let is_fraction = place == 1;
+        let digit = if is_fraction {
             (rest, width, distance) = (10 * rest, 10 * width, 10 * distance);
+            rest >> fraction_bits
         } else {
-            unit /= 10;
-        }
-        (digits, rest, scale) = (10 * digits + rest / unit, rest % unit, scale - 1);
+            place /= 10;
+            u64::from((rest >> fraction_bits) as u32 / place as u32)
+        };
+        rest -= (digit * place) << fraction_bits;
+        (digits, scale) = (10 * digits + digit, scale - 1);
         if rest < width || (rest == width && !is_fraction) {
             break;
         }
     }
 
     // Then move the last digit towards the number.
-    while rest < distance && rest + unit <= width && 2 * rest + unit < 2 * distance {
+    let unit = place << fraction_bits;
+    while rest < distance && unit <= width - rest && unit < 2 * (distance - rest) {
         (digits, rest) = (digits - 1, rest + unit);
     }
     (digits, scale)
@@ -125,14 +129,15 @@ mod tests {
                      4611686018427387904 9223372036854776000 123456789012345680000 inf -inf nan \
                      1234567890123456.5 62.349000000000004 3.1554436208840472e-30 5e-324";
         for text in texts.split(' ') {
-            assert_eq!(format_shortest(text.parse().unwrap()), text);
+            assert_eq!(format_shortest(text.parse().unwrap()).as_bytes(), text.as_bytes());
         }
     }
 
     proptest! {
         #[test]
         fn every_number_reads_back(number in any::<f64>()) {
-            prop_assert_eq!(format_shortest(number).parse(), Ok(number));
+            let printed = format_shortest(number);
+            prop_assert_eq!(str::from_utf8(printed.as_bytes()).unwrap().parse(), Ok(number));
         }
     }
 }

@@ -14,7 +14,9 @@ use crate::dialect::Dialect;
 use crate::extended;
 use crate::formats::reply::Token;
 use crate::limits::budget::{Budget, CHANGE_WORK, PACKED_SEARCH_WORK, REPLY_TOO_LONG};
-use crate::number::{FloatError, add_decimals, format_double, parse_double, parse_integer};
+use crate::number::{
+    FloatError, Printed, add_decimals, format_double, parse_double, parse_integer,
+};
 use crate::shortest::format_shortest;
 use bytes::BytesMut;
 use quorate_consensus::prng::Prng;

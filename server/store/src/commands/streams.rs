@@ -15,6 +15,7 @@ use crate::data::tree::Element;
 use crate::formats::reply::Token;
 use crate::number::parse_integer;
 use crate::store::Store;
+use core::fmt::NumBuffer;
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -73,7 +74,9 @@ fn rank(stream: &Collection, (time, sequence): StreamId) -> usize {
 }
 
 pub(super) fn put_id(call: &mut Call<'_>, (time, sequence): StreamId) -> Outcome {
-    call.bulk(format!("{time}-{sequence}").as_bytes())
+    let (mut first, mut second) = (NumBuffer::new(), NumBuffer::new());
+    let id = [time.format_into(&mut first), "-", sequence.format_into(&mut second)].concat();
+    call.bulk(id.as_bytes())
 }
 
 /// Appends up to `count` of these entries.

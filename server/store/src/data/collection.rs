@@ -157,7 +157,8 @@ impl Collection {
         self.iter().map(|element| match self.kind {
             Kind::Hash => vec![element.name().into(), element.value().into()],
             Kind::SortedSet => {
-                vec![element.name().into(), crate::format_double(score_of(&element), 17).into()]
+                let score = crate::format_double(score_of(&element), 17);
+                vec![element.name().into(), score.as_bytes().into()]
             }
             Kind::Stream => {
                 let (time, sequence) = id_of(&element);

@@ -65,6 +65,35 @@ fn each_version_keeps_its_replies() {
 }
 
 #[test]
+fn error_for_a_long_string_names_a_setting_only_before_version_3() {
+    let before = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
+    for edit in ["setrange k 8388608 x", "setbit k 67108864 1", "setrange k 8388607 x;append k x"] {
+        let [one, two, three] = [1, 2, 3].map(|version| last_reply(&mut store_of(version), edit));
+        assert_eq!([one, two], [before; 2]);
+        assert!(three.contains("to 8388608 bytes"), "{three}");
+    }
+}
+
+/// Replicas compare the digits, so these digests must never change.
+#[test]
+fn each_version_keeps_its_digits() {
+    let mut random = quorate_consensus::prng::Prng::new(1);
+    let mut texts = [Vec::new(), Vec::new()];
+    for step in 0..30_000 {
+        let bits = random.below(u64::MAX);
+        let number = match step % 3 {
+            0 => f64::from_bits(bits),
+            1 => f64::from_bits(bits >> random.below(64)),
+            _ => (bits >> random.below(64)) as f64 / [2.0, 10.0, 1e3, -1e9, 1e17][step % 5],
+        };
+        texts[0].extend_from_slice(format_double(number, 17).as_bytes());
+        texts[1].extend_from_slice(format_shortest(number).as_bytes());
+    }
+    let digests = texts.map(|text| siphasher::sip::SipHasher13::new().hash(&text));
+    assert_eq!(digests, [16_766_541_157_292_524_329, 6_755_696_077_654_753_767]);
+}
+
+#[test]
 fn group_changes_only_modify_the_key_in_version_1() {
     for version in [1, 2] {
         let mut store = store_of(version);
