@@ -171,6 +171,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     /// The state before the first slot. Call [`Self::begin`] once the bootstrap record is known.
     pub(crate) fn new(machine: Box<M>, supported: Versions) -> Self {
         Self {
+            replies: Replies::new(machine.only_appends()),
             machine,
             sessions: SessionTable::new(),
             omissions: Omissions::default(),
@@ -190,7 +191,6 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             supported,
             is_compared: false,
             position: Position::default(),
-            replies: Replies::default(),
             budget: REPLY_BUDGET_BYTES,
             room: 0,
         }

@@ -58,6 +58,8 @@ pub(crate) const PREPARED: usize = 32;
 pub(crate) struct Replies {
     next: BytesMut,
     items: BytesMut,
+    /// See [`AnyStateMachine::only_appends`]. Replies then bypass `next`.
+    writes_in_place: bool,
 }
 
 /// The part of a group that still has to be applied.
@@ -81,6 +83,10 @@ pub(crate) struct Applied {
 }
 
 impl Replies {
+    pub(crate) fn new(writes_in_place: bool) -> Self {
+        Self { writes_in_place, ..Self::default() }
+    }
+
     /// Reserves space for `bytes` more, so that most replies need no allocation.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         arena::reserve(&mut self.items, bytes);
@@ -98,6 +104,9 @@ impl Replies {
 
     /// Adds the reply that `write` writes.
     pub(crate) fn add<R>(&mut self, write: impl FnOnce(&mut BytesMut) -> R) -> R {
+        if self.writes_in_place {
+            return arena::put_item_with(&mut self.items, write);
+        }
         self.next.clear();
         let returned = write(&mut self.next);
         put_item(&mut self.items, &self.next);

@@ -474,6 +474,12 @@ pub trait AnyStateMachine: Send + 'static {
         Duration::ZERO
     }
 
+    /// Whether commands and queries leave alone whatever `reply` already holds, and don't depend on
+    /// its length. The buffer may then hold earlier replies, which saves a copy of each reply.
+    fn only_appends(&self) -> bool {
+        false
+    }
+
     /// Announces the commands or queries that are about to run, so that the cache misses for their
     /// data can overlap. A panic is ignored.
     fn prefetch(&self, _requests: &[&[u8]]) {}

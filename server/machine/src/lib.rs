@@ -292,6 +292,10 @@ impl AnyStateMachine for KvMachine {
         self.0.answer(context, query, reply)
     }
 
+    fn only_appends(&self) -> bool {
+        true
+    }
+
     fn prefetch(&self, requests: &[&[u8]]) {
         self.0.store.prepare(requests);
     }

@@ -14,8 +14,9 @@ use crate::commands::{Local, local};
 use crate::next_action::NextAction;
 use crate::pubsub::{Kind, MatchPace};
 use crate::session::RedisSession;
+use crate::wire::large_values::LargeValues;
 use crate::wire::writer::{Protocol, Writer};
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use quorate_store::OwnedArgs;
 use quorate_store::frame::take_bytes;
 use quorate_store::{Token, take_reply};
@@ -31,13 +32,15 @@ const TOO_MANY_LOCAL_REPLIES: &str = "ERR not executed, because the earlier repl
 
 /// Writes the replies of one batch.
 pub(crate) struct Renderer<'a, B> {
-    /// The backend's remaining replies, as frames.
+    /// All replies to the backend call, as frames, and those that remain.
+    pub(crate) source: &'a Bytes,
     pub(crate) replies: &'a [u8],
     /// The backend call's error, if any. It replaces every reply.
     pub(crate) error: Option<&'a str>,
     pub(crate) session: &'a mut RedisSession,
     pub(crate) backend: &'a B,
     pub(crate) out: &'a mut BytesMut,
+    pub(crate) large_values: &'a mut LargeValues,
 }
 
 impl<'a, B: Backend> Renderer<'a, B> {
@@ -112,13 +115,26 @@ impl<'a, B: Backend> Renderer<'a, B> {
             return;
         }
 
-        let mut writer = Writer::new(self.out, protocol);
         match reply {
-            Ok(reply) => {
-                writer.reply(reply);
-            }
-            Err(error) => writer.error(error),
+            Ok(reply) => self.put_reply(protocol, reply),
+            Err(error) => Writer::new(self.out, protocol).error(error),
         }
+    }
+
+    /// Writes one of the backend's replies, without copying its large values.
+    fn put_reply(&mut self, protocol: Protocol, reply: &[u8]) {
+        let start = self.out.len();
+        let put_large = |out: &mut BytesMut, value: &[u8]| {
+            self.large_values.push(out.len(), self.source, value);
+        };
+        if !Writer::new(self.out, protocol).reply_with(reply, put_large) {
+            self.large_values.truncate(start);
+        }
+    }
+
+    fn truncate(&mut self, length: usize) {
+        self.out.truncate(length);
+        self.large_values.truncate(length);
     }
 
     fn publish(&mut self, protocol: Protocol, muted: bool, channel: (Kind, &[u8])) {
@@ -149,11 +165,11 @@ impl<'a, B: Backend> Renderer<'a, B> {
             Err(error) => Err(error),
         };
         if let Err(error) = written {
-            self.out.truncate(start);
+            self.truncate(start);
             Writer::new(self.out, protocol).error(error);
         }
         if muted {
-            self.out.truncate(start);
+            self.truncate(start);
         }
         next_action
     }
@@ -182,7 +198,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
                 Queued::Invalid(text) => writer.error(text),
                 Queued::Store(count) => {
                     for _ in 0..*count {
-                        writer.reply(take_reply(&mut reply).ok_or(MISSING_REPLY)?);
+                        self.put_reply(protocol, take_reply(&mut reply).ok_or(MISSING_REPLY)?);
                     }
                 }
                 Queued::Select(database) => {

@@ -37,6 +37,8 @@ const GROWTH_MAX: f64 = 8.0;
 /// The replies to a batch, or the error that replaces them.
 pub(super) struct CallResult {
     pub(super) replies: Bytes,
+    /// The length of the replies that have been rendered.
+    pub(super) taken: usize,
     /// The error and its text, which every command in the batch gets as its reply.
     pub(super) error: Option<(SubmitError, String)>,
 }
@@ -44,14 +46,14 @@ pub(super) struct CallResult {
 impl CallResult {
     /// Whether the call succeeded, and all of its replies have been taken.
     pub(super) fn is_used_up(&self) -> bool {
-        self.replies.is_empty() && self.error.is_none()
+        self.taken == self.replies.len() && self.error.is_none()
     }
 }
 
 impl From<Result<Bytes, SubmitError>> for CallResult {
     fn from(result: Result<Bytes, SubmitError>) -> Self {
         let error = result.as_ref().err().map(|error| (error.clone(), error.to_string()));
-        Self { replies: result.unwrap_or_default(), error }
+        Self { replies: result.unwrap_or_default(), taken: 0, error }
     }
 }
 

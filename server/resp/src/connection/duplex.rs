@@ -4,6 +4,7 @@
 //! replies were pending, both sides would deadlock on full socket buffers. A connection therefore
 //! keeps reading while it writes and while it waits for the backend.
 
+use crate::wire::large_values::LargeValues;
 use bytes::{Buf, BufMut, BytesMut};
 use std::future::poll_fn;
 use std::io;
@@ -15,6 +16,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 pub(super) const IDLE_READ_BYTES: usize = 2 << 10;
 /// The read size while the client keeps sending.
 pub(super) const BUSY_READ_BYTES: usize = 64 << 10;
+
+/// The most parts of the output that one write sends.
+const SLICES_MAX: usize = 32;
 
 /// A byte queue that also tracks how many consumed bytes its allocation may still be holding on to.
 #[derive(Debug, Default)]
@@ -85,7 +89,9 @@ pub(super) enum Progress {
 pub(super) struct Duplex<S> {
     pub(super) stream: S,
     pub(super) input: Buffer,
+    /// The replies, except for `large_values`.
     pub(super) output: Buffer,
+    pub(super) large_values: LargeValues,
     /// Whether the last read was large enough that more input is probably waiting.
     pub(super) has_more_input: bool,
     /// Whether we have reached EOF on the input.
@@ -94,8 +100,8 @@ pub(super) struct Duplex<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
     pub(super) fn new(stream: S) -> Self {
-        let (input, output) = Default::default();
-        Self { stream, input, output, has_more_input: false, has_ended: false }
+        let (input, output, large_values) = Default::default();
+        Self { stream, input, output, large_values, has_more_input: false, has_ended: false }
     }
 
     /// Swaps the stream for one of another type, keeping the buffers.
@@ -103,8 +109,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         self,
         convert: impl FnOnce(S) -> io::Result<T>,
     ) -> io::Result<Duplex<T>> {
-        let Self { stream, input, output, has_more_input, has_ended } = self;
-        Ok(Duplex { stream: convert(stream)?, input, output, has_more_input, has_ended })
+        let Self { stream, input, output, large_values, has_more_input, has_ended } = self;
+        Ok(Duplex {
+            stream: convert(stream)?,
+            input,
+            output,
+            large_values,
+            has_more_input,
+            has_ended,
+        })
+    }
+
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.output.len() + self.large_values.unsent_bytes()
     }
 
     /// How much memory the next read should get.
@@ -152,9 +169,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
 
     fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Progress>> {
         if !self.output.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.output.bytes))? {
+            let stream = Pin::new(&mut self.stream);
+            let written = if self.large_values.is_empty() {
+                stream.poll_write(context, &self.output.bytes)
+            } else {
+                let slices = self.large_values.interleave(&self.output.bytes).take(SLICES_MAX);
+                stream.poll_write_vectored(context, &slices.collect::<Vec<_>>())
+            };
+            match ready!(written)? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.output.advance(count),
+                count => self.output.advance(self.large_values.advance(count)),
             }
             if !self.output.is_empty() {
                 return Poll::Ready(Ok(Progress::Wrote));

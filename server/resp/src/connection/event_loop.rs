@@ -11,7 +11,7 @@ use mio::{Events, Interest, Registry, Token};
 use parking_lot::Mutex;
 use quorate::front_end::{Executor, FrontEnd, LocalClient};
 use std::cell::Cell;
-use std::io::{self, Read, Write};
+use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::pin::Pin;
@@ -281,6 +281,15 @@ impl AsyncWrite for Socket {
     ) -> Poll<io::Result<usize>> {
         self.registration.update(context, |_| ());
         pending_if_blocked(self.stream.write(bytes))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.registration.update(context, |_| ());
+        pending_if_blocked(self.stream.write_vectored(slices))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -30,7 +30,7 @@ use crate::session::{Flow, RedisSession};
 use crate::settings::Settings;
 use crate::wire::parser::Parser;
 use crate::wire::writer::Writer;
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 use calls::Calls;
 use duplex::{BUSY_READ_BYTES, Duplex, IDLE_READ_BYTES, Progress};
 use outage::{AfterFailure, SETTLE_TIME, Stage};
@@ -411,16 +411,18 @@ where
                 failed_from.get_or_insert(start);
             }
             let mut renderer = Renderer {
-                replies: &result.replies,
+                source: &result.replies,
+                replies: &result.replies[result.taken..],
                 error: result.error.as_ref().map(|(_, text)| text.as_str()),
                 session: &mut self.session,
                 backend: &self.backend,
                 out: &mut self.io.output.bytes,
+                large_values: &mut self.io.large_values,
             };
             if let Some(later) = renderer.render(source, &mut self.batch.locals).await {
                 next_action = next_action.and(later);
             }
-            result.replies.advance(result.replies.len() - renderer.replies.len());
+            result.taken = result.replies.len() - renderer.replies.len();
             errors += u64::from(is_command && self.io.output.bytes.get(start) == Some(&b'-'));
         }
 
@@ -461,6 +463,7 @@ where
         self.io.input.held_bytes()
             + self.parser.held_bytes()
             + self.io.output.held_bytes()
+            + self.io.large_values.held_bytes()
             + self.session.queued_bytes()
     }
 
@@ -485,7 +488,7 @@ where
     /// # Errors
     /// Fails if the client makes no progress within the write timeout, or exceeds the memory limit.
     async fn write_until(&mut self, input_bytes: usize) -> io::Result<()> {
-        let unsent = self.io.output.len();
+        let unsent = self.io.unsent_bytes();
         let mut stalled = Duration::ZERO;
         loop {
             let held = self.held_bytes();
@@ -495,7 +498,7 @@ where
             let is_paused = self.io.has_more_input && !self.account.may_grow();
             let may_read = is_logged_in && !is_paused && self.account.may_buffer(held + wanted);
             let should_execute =
-                is_logged_in && self.io.input.len() > input_bytes.max(self.io.output.len());
+                is_logged_in && self.io.input.len() > input_bytes.max(self.io.unsent_bytes());
 
             let stall_time = STALL_TIME.min(self.settings.write_timeout);
             let read_bytes = if may_read && !should_execute { wanted } else { 0 };
@@ -531,7 +534,7 @@ where
             }
         }
 
-        let sent = unsent - self.io.output.len();
+        let sent = unsent - self.io.unsent_bytes();
         self.session.statistics.output_bytes.fetch_add(sent as u64, Ordering::Relaxed);
         self.io.output.compact(BUSY_READ_BYTES);
         self.account.set(self.held_bytes());

@@ -334,6 +334,19 @@ async fn long_reply_waits_while_slow_clients_occupy_the_memory() {
 }
 
 #[tokio::test]
+async fn large_values_keep_their_place_among_the_replies() {
+    let mut c = Client::connect_with(&Single::new(1), Settings::default(), 10_000);
+    c.send(b"SETRANGE a 39999 a\r\nSETRANGE b 39999 b\r\n").await;
+    c.expect(":40000\r\n:40000\r\n").await;
+    let [a, b] = ["a", "b"].map(|last| format!("$40000\r\n{}{last}\r\n", "\0".repeat(39_999)));
+
+    c.send(b"GET a\r\nPING\r\nMGET b c a\r\nMULTI\r\nGET b\r\nEXEC\r\n").await;
+    c.send(b"CLIENT REPLY OFF\r\nMULTI\r\nGET a\r\nEXEC\r\nCLIENT REPLY ON\r\nGET b\r\n").await;
+    c.expect(&format!("{a}+PONG\r\n*3\r\n{b}$-1\r\n{a}+OK\r\n+QUEUED\r\n*1\r\n{b}+OK\r\n{b}"))
+        .await;
+}
+
+#[tokio::test]
 async fn client_that_does_not_read_buffered_replies_is_disconnected() {
     // Like a TLS stream, the writer accepts replies before it can send them.
     let (mut client, server) = tokio::io::duplex(64);

@@ -2,5 +2,6 @@
 
 pub(crate) mod errors;
 pub(crate) mod keyword;
+pub(crate) mod large_values;
 pub mod parser;
 pub mod writer;

@@ -5,7 +5,9 @@
 //! client input. We therefore replace any newlines in them, or the client would read the rest as
 //! another reply.
 
+use super::large_values::LARGE_BYTES;
 use bytes::{BufMut, BytesMut};
+use core::fmt::NumBuffer;
 use quorate_store::Token;
 
 /// The RESP version of a connection (`HELLO`).
@@ -33,7 +35,7 @@ impl<'a> Writer<'a> {
 
     /// `+OK`.
     pub fn ok(&mut self) {
-        self.out.put_slice(b"+OK\r\n");
+        self.out.extend_from_slice(b"+OK\r\n");
     }
 
     /// Writes a status reply. Newlines in the text become spaces.
@@ -52,10 +54,11 @@ impl<'a> Writer<'a> {
     }
 
     /// A byte string.
+    #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
         self.number(b'$', bytes.len() as i64);
-        self.out.put_slice(bytes);
-        self.out.put_slice(b"\r\n");
+        self.out.extend_from_slice(bytes);
+        self.out.extend_from_slice(b"\r\n");
     }
 
     /// Writes human-readable text as a verbatim string, which RESP3 clients print unescaped.
@@ -64,9 +67,9 @@ impl<'a> Writer<'a> {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
             Protocol::Resp3 => {
                 self.number(b'=', text.len() as i64 + 4);
-                self.out.put_slice(b"txt:");
-                self.out.put_slice(text.as_bytes());
-                self.out.put_slice(b"\r\n");
+                self.out.extend_from_slice(b"txt:");
+                self.out.extend_from_slice(text.as_bytes());
+                self.out.extend_from_slice(b"\r\n");
             }
         }
     }
@@ -107,6 +110,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes one token of a store reply.
+    #[inline(always)]
     pub fn token(&mut self, token: Token<'_>) {
         let is_resp3 = self.protocol == Protocol::Resp3;
         match token {
@@ -132,12 +136,10 @@ impl<'a> Writer<'a> {
             Token::BigNumber(text) if is_resp3 => self.line(b'(', text),
             Token::Verbatim(text) if is_resp3 => {
                 self.number(b'=', text.len() as i64);
-                self.out.put_slice(text);
-                self.out.put_slice(b"\r\n");
+                self.out.extend_from_slice(text);
+                self.out.extend_from_slice(b"\r\n");
             }
-            Token::Boolean(_) | Token::BigNumber(_) | Token::Verbatim(_) => {
-                self.token(token.simplified())
-            }
+            Token::Boolean(_) | Token::BigNumber(_) | Token::Verbatim(_) => self.simplified(token),
             // The connection resubmits postponed commands, so this should be unreachable.
             Token::Postponed => self.error(
                 "ERR internal error: the command was postponed but not retried. Please report \
@@ -148,10 +150,25 @@ impl<'a> Writer<'a> {
 
     /// Writes a whole store reply. If it is malformed, writes an error and returns `false`.
     pub fn reply(&mut self, reply: &[u8]) -> bool {
+        self.reply_with(reply, BytesMut::extend_from_slice)
+    }
+
+    /// Like [`Writer::reply`], but calls `put_large` in place of copying a large value.
+    pub(crate) fn reply_with(
+        &mut self,
+        reply: &[u8],
+        mut put_large: impl FnMut(&mut BytesMut, &[u8]),
+    ) -> bool {
         let start = self.out.len();
         let mut rest = reply;
         while !rest.is_empty() {
             match Token::take(&mut rest) {
+                Some(Token::Bulk(bytes)) if bytes.len() < LARGE_BYTES => self.bulk(bytes),
+                Some(Token::Bulk(bytes)) => {
+                    self.number(b'$', bytes.len() as i64);
+                    put_large(self.out, bytes);
+                    self.out.extend_from_slice(b"\r\n");
+                }
                 Some(token) => self.token(token),
                 None => {
                     self.out.truncate(start);
@@ -166,36 +183,39 @@ impl<'a> Writer<'a> {
         true
     }
 
+    #[cold]
+    fn simplified(&mut self, token: Token<'_>) {
+        self.token(token.simplified());
+    }
+
     fn null(&mut self, resp2: &[u8]) {
-        self.out.put_slice(if self.protocol == Protocol::Resp3 { b"_\r\n" } else { resp2 });
+        self.out.extend_from_slice(if self.protocol == Protocol::Resp3 { b"_\r\n" } else { resp2 });
     }
 
     fn line(&mut self, mark: u8, text: &[u8]) {
         self.out.put_u8(mark);
         self.out.extend(text.iter().map(|b| if matches!(b, b'\r' | b'\n') { b' ' } else { *b }));
-        self.out.put_slice(b"\r\n");
+        self.out.extend_from_slice(b"\r\n");
     }
 
+    #[inline]
     fn number(&mut self, mark: u8, value: i64) {
-        // Twenty digits hold every `u64`. They are written from the end.
-        let mut text = [0u8; 20];
-        let mut at = text.len();
-        let mut rest = value.unsigned_abs();
-        loop {
-            at -= 1;
-            text[at] = b'0' + (rest % 10) as u8;
-            rest /= 10;
-            if rest == 0 {
-                break;
+        // Most lengths have one or two digits, and a copy of a constant size needs no call.
+        let digit = |value: i64| b'0' + value as u8;
+        match value {
+            0..10 => self.out.extend_from_slice(&[mark, digit(value), b'\r', b'\n']),
+            10..100 => {
+                let line = [mark, digit(value / 10), digit(value % 10), b'\r', b'\n'];
+                self.out.extend_from_slice(&line);
             }
+            _ => self.long_number(mark, value),
         }
+    }
 
-        self.out.put_u8(mark);
-        if value < 0 {
-            self.out.put_u8(b'-');
-        }
-        self.out.put_slice(&text[at..]);
-        self.out.put_slice(b"\r\n");
+    fn long_number(&mut self, mark: u8, value: i64) {
+        self.out.extend_from_slice(&[mark]);
+        self.out.extend_from_slice(value.format_into(&mut NumBuffer::new()).as_bytes());
+        self.out.extend_from_slice(b"\r\n");
     }
 }
 

@@ -162,11 +162,13 @@ impl<'a> Call<'a> {
     }
 
     /// Appends a token of bounded length.
+    #[inline(always)]
     pub(super) fn put(&mut self, token: Token<'_>) {
         token.encode(self.reply);
     }
 
     /// Completes the reply with a token of bounded length.
+    #[inline(always)]
     pub(crate) fn finish(&mut self, token: Token<'_>) -> Outcome {
         self.put(token);
         Ok(())
@@ -182,6 +184,7 @@ impl<'a> Call<'a> {
     }
 
     /// Appends a bulk string, enforcing the limits on work and reply size.
+    #[inline]
     pub(super) fn bulk(&mut self, bytes: &[u8]) -> Outcome {
         if self.reply.len() - self.start + bytes.len() > self.budget.reply_bytes {
             return Err(REPLY_TOO_LONG);

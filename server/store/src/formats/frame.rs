@@ -15,10 +15,10 @@ pub(crate) const SLACK_BYTES: usize = 64;
 #[inline]
 pub fn put_varint(out: &mut BytesMut, mut value: u64) {
     while value >= 0x80 {
-        out.put_u8((value as u8) | 0x80);
+        out.extend_from_slice(&[(value as u8) | 0x80]);
         value >>= 7;
     }
-    out.put_u8(value as u8);
+    out.extend_from_slice(&[value as u8]);
 }
 
 /// Appends a signed value in zigzag encoding, which keeps small negative numbers short.
@@ -30,7 +30,7 @@ pub fn put_signed(out: &mut BytesMut, value: i64) {
 #[inline]
 pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
-    out.put_slice(bytes);
+    out.extend_from_slice(bytes);
 }
 
 /// Appends a frame whose content `write` appends.

@@ -4,9 +4,9 @@
 //! elements. A front end can therefore translate it token by token.
 
 use crate::formats::frame::{
-    put_bytes, put_signed, put_varint, take_byte, take_bytes, take_signed, take_varint,
+    SLACK_BYTES, put_bytes, put_signed, put_varint, take_byte, take_bytes, take_signed, take_varint,
 };
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
 const NIL: u8 = 0;
 const OK: u8 = 1;
@@ -80,29 +80,31 @@ pub enum Token<'a> {
 
 impl<'a> Token<'a> {
     /// Appends the encoding.
+    // The variant is usually known, which leaves one arm.
+    #[inline(always)]
     pub fn encode(&self, out: &mut BytesMut) {
         match *self {
-            Token::Nil => out.put_u8(NIL),
-            Token::Ok => out.put_u8(OK),
+            Token::Nil => out.extend_from_slice(&[NIL]),
+            Token::Ok => out.extend_from_slice(&[OK]),
             Token::Simple(text) => put_tagged(out, SIMPLE, text),
             Token::Int(value) => {
-                out.put_u8(INT);
+                out.extend_from_slice(&[INT]);
                 put_signed(out, value);
             }
             Token::Bulk(bytes) => put_tagged(out, BULK, bytes),
             Token::Error(text) => put_tagged(out, ERROR, text),
             Token::HardLimit(text) => put_tagged(out, HARD_LIMIT, text),
-            Token::Postponed => out.put_u8(POSTPONED),
+            Token::Postponed => out.extend_from_slice(&[POSTPONED]),
             Token::Array(length) => put_header(out, ARRAY, length),
             Token::Double(text) => put_tagged(out, DOUBLE, text),
             Token::Map(length) => put_header(out, MAP, length),
             Token::Set(length) => put_header(out, SET, length),
             Token::Pairs(length) => put_header(out, PAIRS, length),
-            Token::Pair => out.put_u8(PAIR),
+            Token::Pair => out.extend_from_slice(&[PAIR]),
             Token::Groups(length) => put_header(out, GROUPS, length),
-            Token::Group => out.put_u8(GROUP),
-            Token::NilArray => out.put_u8(NIL_ARRAY),
-            Token::Boolean(flag) => out.put_slice(&[BOOLEAN, flag.into()]),
+            Token::Group => out.extend_from_slice(&[GROUP]),
+            Token::NilArray => out.extend_from_slice(&[NIL_ARRAY]),
+            Token::Boolean(flag) => out.extend_from_slice(&[BOOLEAN, flag.into()]),
             Token::BigNumber(text) => put_tagged(out, BIG_NUMBER, text),
             Token::Verbatim(text) => put_tagged(out, VERBATIM, text),
         }
@@ -121,7 +123,8 @@ impl<'a> Token<'a> {
     }
 
     /// Takes one token off the front of `input`. `None` if it is malformed.
-    #[inline]
+    // The caller usually matches the result, and the two matches then become one.
+    #[inline(always)]
     pub fn take(input: &mut &'a [u8]) -> Option<Token<'a>> {
         Some(match take_byte(input)? {
             NIL => Token::Nil,
@@ -175,13 +178,29 @@ pub fn take_reply<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 fn put_header(out: &mut BytesMut, tag: u8, length: u64) {
-    out.put_u8(tag);
+    out.extend_from_slice(&[tag]);
     put_varint(out, length);
 }
 
 #[inline]
 fn put_tagged(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
-    out.put_u8(tag);
+    if let Ok(length @ ..0x80) = u8::try_from(bytes.len()) {
+        out.extend_from_slice(&[tag, length]);
+        out.extend_from_slice(bytes);
+    } else {
+        put_long(out, tag, bytes);
+    }
+}
+
+fn put_long(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
+    // A buffer that grows by itself also copies its unused capacity.
+    let needed = bytes.len() + SLACK_BYTES;
+    if needed > out.capacity() - out.len() {
+        let larger = BytesMut::with_capacity(out.len() + needed.max(out.len()));
+        let before = std::mem::replace(out, larger);
+        out.extend_from_slice(&before);
+    }
+    out.extend_from_slice(&[tag]);
     put_bytes(out, bytes);
 }
 
