@@ -8,9 +8,11 @@
 use super::call::{Call, Outcome, SYNTAX, integer, is, quote};
 use crate::data::collection::Kind;
 use crate::data::database::Database;
-use crate::data::page::Entry;
+use crate::data::page::{Entry, Page};
 use crate::glob;
 use crate::limits::budget::{Budget, SEEK_WORK, TURN_WORK};
+use std::cell::Cell;
+use std::ops::RangeInclusive;
 
 /// Keys per step of `SCAN` without `COUNT`, as in Redis.
 const DEFAULT_COUNT: u64 = 10;
@@ -58,18 +60,19 @@ impl<'a> Options<'a> {
 }
 
 /// `RANDOMKEY` returns the first key at or after a position chosen by the seed.
-pub(super) fn random_key(store: &Database, call: &mut Call<'_>) -> Outcome {
+pub(super) fn random_key<'a>(store: &'a Database, call: &mut Call<'_>) -> Outcome {
     call.spend(SEEK_WORK)?;
     let position = call.random.below(u64::MAX);
     // If no key follows the position, the search wraps around to the beginning.
     let key = [position, 0].into_iter().find_map(|first| {
         let mut found = None;
         let mut tries = 0;
-        visit(store, first, u64::MAX, call.budget, |_, entry, _| {
+        let on_entry = |_, entry: Entry<'a>, _: &mut Budget| {
             found = (!store.is_past(entry.deadline_ms)).then_some(entry.key);
             tries += 1;
             found.is_none() && tries < RANDOM_KEY_TRIES
-        });
+        };
+        visit(store, first..=u64::MAX, call.budget, |_, _| None, on_entry);
         found
     });
     call.bulk_or_nil(key)
@@ -79,7 +82,8 @@ pub(super) fn keys(store: &Database, call: &mut Call<'_>) -> Outcome {
     call.spend(SEEK_WORK)?;
     let pattern = call.args[0];
     let mut keys = Vec::new();
-    visit(store, 0, u64::MAX, call.budget, |_, entry, budget| {
+    let skip = |page: &Page, budget: &Budget| skim(store, page, pattern, budget);
+    visit(store, 0..=u64::MAX, call.budget, skip, |_, entry, budget| {
         if matches(store, entry, pattern, budget) {
             keys.push(entry.key);
         }
@@ -110,10 +114,21 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
     // therefore stop after `TURN_WORK` or half of the budget.
     let work_left = call.budget.work.saturating_sub(TURN_WORK).max(call.budget.work / 2);
     let mut keys = Vec::new();
-    let mut visited = 0;
-    let mut bytes = 0;
+    let visited = Cell::new(Visited::default());
+    let is_full = |visited: Visited, budget: &Budget| {
+        visited.keys >= options.count || visited.bytes >= SCAN_BYTES_MAX || budget.work < work_left
+    };
+    let skip = |page: &Page, budget: &Budget| {
+        let budget =
+            options.kind.is_none().then(|| skim(store, page, options.pattern, budget))??;
+        let with_page = page.entries().fold(visited.get(), Visited::with);
+        (!is_full(with_page, &budget)).then(|| {
+            visited.set(with_page);
+            budget
+        })
+    };
     let mut last_cursor = u64::MAX;
-    let stopped_at = visit(store, first, last, call.budget, |hash, entry, budget| {
+    let stopped_at = visit(store, first..=last, call.budget, skip, |hash, entry, budget| {
         if hash / HASHES_PER_CURSOR > last_cursor {
             return false;
         }
@@ -123,9 +138,8 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
 
         // A cursor cannot point between keys whose hashes share the same leading bits, so even a
         // full step must take all remaining keys at this cursor.
-        visited += 1;
-        bytes += entry.key.len();
-        if visited >= options.count || bytes >= SCAN_BYTES_MAX || budget.work < work_left {
+        visited.update(|visited| visited.with(entry));
+        if is_full(visited.get(), budget) {
             last_cursor = hash / HASHES_PER_CURSOR;
         }
         !budget.is_spent()
@@ -137,21 +151,59 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
     put_keys(call, &keys)
 }
 
+/// The keys that a `SCAN` step has visited.
+#[derive(Clone, Copy, Default)]
+struct Visited {
+    keys: u64,
+    bytes: usize,
+}
+
+impl Visited {
+    fn with(self, entry: Entry<'_>) -> Self {
+        Self { keys: self.keys + 1, bytes: self.bytes + entry.key.len() }
+    }
+}
+
 /// Calls `visit` on the entries in a hash range until it returns `false`, and returns that entry's
 /// hash. The work depends only on the keys, so it is the same on all replicas.
+///
+/// `skip` may pass over a whole page, by returning the budget that visiting it would have left.
 fn visit<'a>(
     store: &'a Database,
-    first: u64,
-    last: u64,
+    hashes: RangeInclusive<u64>,
     budget: &mut Budget,
+    mut skip: impl FnMut(&Page, &Budget) -> Option<Budget>,
     mut visit: impl FnMut(u64, Entry<'a>, &mut Budget) -> bool,
 ) -> Option<u64> {
-    let stopped_at = store.table.range(first, last).find_map(|(hash, entry)| {
-        budget.spend_visit(entry.key);
-        (!visit(hash, entry, budget)).then_some(hash)
+    let (first, last) = (*hashes.start(), *hashes.end());
+    let stopped_at = store.table.pages(first, last).find_map(|(page, is_inside)| {
+        if is_inside && let Some(left) = skip(page, budget) {
+            *budget = left;
+            return None;
+        }
+        let mut entries = store.table.sorted(page).filter(|(hash, _)| hashes.contains(hash));
+        entries.find_map(|(hash, entry)| {
+            budget.spend_visit(entry.key);
+            (!visit(hash, entry, budget)).then_some(hash)
+        })
     });
     budget.spend_range(stopped_at.unwrap_or(last) - first, store.table.len());
     stopped_at
+}
+
+/// Returns the budget that is left after a page in which no key matches. Such a page needs no
+/// hashing or sorting, which take most of a visit's time.
+///
+/// Pages differ between replicas, so the work must be exactly that of a visit in hash order.
+/// Matching rounds the budget down to whole steps. The order therefore makes no difference if the
+/// budget starts out that way, if every key is matched, and if the budget doesn't run out.
+fn skim(store: &Database, page: &Page, pattern: &[u8], budget: &Budget) -> Option<Budget> {
+    let mut budget = budget.has_whole_steps().then(|| budget.clone())?;
+    let has_no_match = page.entries().all(|entry| {
+        budget.spend_visit(entry.key);
+        !store.is_past(entry.deadline_ms) && !matches(store, entry, pattern, &mut budget)
+    });
+    (has_no_match && !budget.is_spent()).then_some(budget)
 }
 
 /// Whether a key exists and matches a glob pattern.

@@ -303,6 +303,16 @@ impl Page {
         small.chain(self.large_entries().iter().map(|large| (large.hash, large.entry())))
     }
 
+    /// The entry at this index of [`Page::hashed_entries`].
+    #[inline]
+    pub(crate) fn entry_at(&self, index: usize) -> Entry<'_> {
+        let slots = self.slots();
+        match slots.get(index) {
+            Some(slot) => self.small_entry(*slot),
+            None => self.large_entries()[index - slots.len()].entry(),
+        }
+    }
+
     /// All entries, unordered.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
         let small = self.slots().iter().map(|slot| self.small_entry(*slot));
@@ -450,6 +460,7 @@ impl Page {
         SLOTS + self.number(CAPACITY) * SLOT_BYTES
     }
 
+    #[inline]
     fn small_entry(&self, slot: [u8; SLOT_BYTES]) -> Entry<'_> {
         let entry = &self.small[self.data_start() + offset(slot)..];
         let (header, rest) = entry.split_at(ENTRY_HEADER_BYTES);

@@ -28,7 +28,7 @@ const LOAD_MIN: usize = 4;
 /// The most pages that we preallocate for an empty table.
 const EMPTY_PAGES_MAX: u64 = 1 << 24;
 /// The most keys that [`Table::prefetch`] handles at once.
-const PREFETCHED_MAX: usize = 64;
+pub(crate) const PREFETCHED_MAX: usize = 64;
 
 /// Stands in for the pages of a released chunk.
 static EMPTY: LazyLock<Page> = LazyLock::new(Page::default);
@@ -232,10 +232,18 @@ impl Table {
 
     /// Iterates over the entries in a hash range, sorted by hash and then by key.
     pub(crate) fn range(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, Entry<'_>)> {
-        std::iter::successors(Some(first), |hash| self.end_of_page(*hash))
-            .take_while(move |hash| *hash <= last)
-            .flat_map(|hash| self.sorted(self.page(hash)))
-            .filter(move |(hash, _)| (first..=last).contains(hash))
+        let entries = self.pages(first, last).flat_map(|(page, _)| self.sorted(page));
+        entries.filter(move |(hash, _)| (first..=last).contains(hash))
+    }
+
+    /// The pages that hold a hash range, in order. The flag is only set for a page that lies within
+    /// the range.
+    pub(crate) fn pages(&self, first: u64, last: u64) -> impl Iterator<Item = (&Page, bool)> {
+        let starts = std::iter::successors(Some(first), |hash| self.end_of_page(*hash));
+        starts.take_while(move |hash| *hash <= last).map(move |hash| {
+            let end = self.end_of_page(hash).map_or(u64::MAX, |next| next - 1);
+            (self.page(hash), hash > first && end <= last)
+        })
     }
 
     /// Takes a chunk of pages out of this table, or returns `None` past the last chunk. Chunks are
@@ -249,10 +257,18 @@ impl Table {
     }
 
     /// The entries of a page with their hashes, in their order.
-    pub(crate) fn sorted<'a>(&self, page: &'a Page) -> Vec<(u64, Entry<'a>)> {
-        let mut entries: Vec<_> = page.hashed_entries(|key| self.hasher.hash(key)).collect();
-        entries.sort_unstable_by_key(|(hash, entry)| (*hash, entry.key));
-        entries
+    pub(crate) fn sorted<'a>(
+        &self,
+        page: &'a Page,
+    ) -> impl Iterator<Item = (u64, Entry<'a>)> + use<'a> {
+        // Entries are large, so we sort their indexes instead.
+        let hashes = page.hashed_entries(|key| self.hasher.hash(key)).map(|(hash, _)| hash);
+        let mut order: Vec<(u64, usize)> = hashes.zip(0..).collect();
+        order.sort_unstable_by_key(|(hash, _)| *hash);
+        for collisions in order.chunk_by_mut(|one, next| one.0 == next.0) {
+            collisions.sort_unstable_by_key(|(_, index)| page.entry_at(*index).key);
+        }
+        order.into_iter().map(|(hash, index)| (hash, page.entry_at(index)))
     }
 
     fn page_count(&self) -> usize {

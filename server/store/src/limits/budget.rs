@@ -112,7 +112,7 @@ pub(crate) fn counted(work: u64) -> Duration {
 
 /// A command's remaining allowance of work and memory. All commands in a transaction share one
 /// budget.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Budget {
     /// The maximum reply size for the next command, in bytes.
     pub(crate) reply_bytes: usize,
@@ -174,6 +174,11 @@ impl Budget {
     pub(crate) fn spend_range(&mut self, width: u64, len: usize) {
         let expected_keys = ((u128::from(width) * len as u128) >> u64::BITS) as u64;
         self.work = self.work.saturating_sub(expected_keys * RANGE_WORK);
+    }
+
+    /// Whether the remaining work is a whole number of steps, as it is after `spend_steps`.
+    pub(crate) fn has_whole_steps(&self) -> bool {
+        self.work.is_multiple_of(STEP_WORK)
     }
 
     /// Runs `match_pattern` with as many steps as the remaining budget allows, and charges for the
