@@ -10,14 +10,19 @@
 //! applying a log entry that is too expensive, and they must all stop at the same command.
 
 use crate::atomic::scripts::is_script;
-use crate::commands::{Circumstances, Failure, Outcome, Run, Timeout};
+use crate::commands::category::{HASH, SET, SORTEDSET};
+use crate::commands::{Circumstances, Failure, Operation, Outcome, Run, Timeout};
 use crate::data::collection::Kind;
 use crate::data::database::Database;
+use crate::data::table::PREFETCHED_MAX;
+use crate::data::tree::Tree;
 use crate::dialect::Dialect;
-use crate::formats::command::{Command, Malformed, Setting, first_argument, split_database};
+use crate::formats::command::{Command, Malformed, Setting, probable_keys, split_database};
+use crate::formats::frame::frames;
 use crate::formats::items::Items;
 use crate::formats::reply::Token;
 use crate::limits::budget::{Budget, READ_WORK, counted};
+use crate::number::parse_double;
 use crate::store::Store;
 use bytes::{Bytes, BytesMut};
 use std::time::Duration;
@@ -85,14 +90,31 @@ impl Store {
         cost
     }
 
-    /// Prefetches the commands' keys into the CPU cache.
+    /// Prefetches the commands' keys, and the members that they name, into the CPU cache.
     pub fn prepare(&self, commands: &[&[u8]]) {
         if commands.len() < 2 {
             return;
         }
-        // Most commands start with a key. For the others, this harmlessly prefetches something
-        // else.
-        self.table.prefetch(commands.iter().filter_map(|command| first_argument(command)));
+        let mut keys = Vec::with_capacity(2 * commands.len());
+        commands.iter().for_each(|command| probable_keys(command, |key| keys.push(key)));
+        keys.chunks(PREFETCHED_MAX).for_each(|keys| self.table.prefetch(keys.iter().copied()));
+        Tree::prefetch(commands.iter().filter_map(|command| self.searches(command)).flatten());
+    }
+
+    /// The searches that a command probably begins with, if it is for a large collection.
+    fn searches(&self, command: &[u8]) -> Option<impl Iterator<Item = (&Tree, u64)>> {
+        let (database, command) = split_database(command);
+        let (code, command) = command.split_first()?;
+        let operation = Operation::with_code(*code).filter(|it| it.has(HASH | SET | SORTEDSET))?;
+        let mut args = frames(command.get(1..)?);
+        let (key, second) = (args.next()?, args.next()?);
+        let entry = self.databases.get(usize::from(database))?.table.get(key)?;
+        let collection = entry.collection.filter(|it| it.is_large())?;
+        Some(match operation.name {
+            "zadd" => collection.searches(args.next()?, parse_double(second)),
+            "zincrby" => collection.searches(args.next()?, None),
+            _ => collection.searches(second, None),
+        })
     }
 
     /// Answers a read and returns the work that was counted. A write gets an error reply.

@@ -100,6 +100,22 @@ pub struct Script<'a> {
     pub arguments: Items<'a>,
 }
 
+impl<'a> Script<'a> {
+    /// The declared keys.
+    pub fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.arguments.iter().take(self.key_count as usize)
+    }
+}
+
+/// Where a script runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The index of the script, or of its transaction, among the batch's commands.
+    pub position: usize,
+    /// The selected database.
+    pub database: u8,
+}
+
 /// The error reply for a script that exceeded a hard limit and therefore has no effect.
 pub type Aborted = Cow<'static, str>;
 

@@ -5,6 +5,7 @@ use super::call::{Call, Outcome, integer};
 use crate::data::collection::Kind::Hash;
 use crate::data::collection::Pair;
 use crate::data::database::Database;
+use crate::data::editor::Editor;
 use crate::data::view::{Member, Text, View};
 use crate::formats::reply::Token;
 use crate::number::{FloatError, parse_integer};
@@ -28,7 +29,10 @@ fn put(
 ) -> Outcome<usize> {
     let mut added = 0;
     store.edit(call.key(), Hash, event, call.budget, |hash| {
-        added = pairs.iter().filter(|[field, value]| hash.put(field, value)).count();
+        let put = |hash: &mut Editor<'_>, [field, value]: &Pair<'_>| {
+            added += usize::from(hash.put(field, value));
+        };
+        hash.for_each(pairs, |[field, _]| (field, None), put);
         true
     })?;
     Ok(added)

@@ -18,7 +18,8 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     }
     let mut added = 0;
     store.edit(call.key(), Set, "sadd", call.budget, |set| {
-        added = call.args[1..].iter().filter(|member| set.put(member, b"")).count();
+        let members = &call.args[1..];
+        set.for_each(members, |it| (it, None), |set, it| added += usize::from(set.put(it, b"")));
         added > 0
     })?;
     call.count(added)

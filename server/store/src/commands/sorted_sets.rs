@@ -9,8 +9,9 @@ use super::call::{
     Call, NOT_POSITIVE, Outcome, SYNTAX, at_least, end_ranks, is, parse_pop_many, timeout_ms,
 };
 use crate::data::collection::Kind::SortedSet;
-use crate::data::collection::score_order;
+use crate::data::collection::{Pair, score_order};
 use crate::data::database::Database;
+use crate::data::editor::Editor;
 use crate::data::view::{Member, View};
 use crate::formats::reply::Token;
 use crate::number::parse_double;
@@ -71,20 +72,22 @@ impl AddOptions {
 }
 
 /// `ZADD`, or `ZINCRBY` if `increments` is set.
-pub(super) fn add(store: &mut Store, call: &mut Call<'_>, increments: bool) -> Outcome {
+pub(super) fn add<'a>(store: &mut Store, call: &mut Call<'a>, increments: bool) -> Outcome {
     let mut options = AddOptions { increments, ..AddOptions::default() };
     let mut rest = &call.args[1..];
     options.take(&mut rest);
     let (pairs @ [_, ..], []) = rest.as_chunks() else { return Err(SYNTAX.into()) };
     options.check(pairs.len())?;
-    let scores: Option<Vec<f64>> = pairs.iter().map(|[score, _]| parse_double(score)).collect();
-    let scores = scores.ok_or("ERR value is not a valid float")?;
+    let parse = |[score, name]: &Pair<'a>| Some((*name, parse_double(score)?));
+    let members: Option<Vec<_>> = pairs.iter().map(parse).collect();
+    let members = members.ok_or("ERR value is not a valid float")?;
 
     // Writing the reply to an increment can fail, so do it before making the change.
     if options.increments {
         let set = store.view(call.key(), SortedSet)?;
-        let old = set.and_then(|set| set.find(pairs[0][1]).map(Member::score));
-        match options.next_score(old, scores[0]) {
+        let (name, score) = members[0];
+        let old = set.and_then(|set| set.find(name).map(Member::score));
+        match options.next_score(old, score) {
             Some(new) if new.is_nan() => {
                 return Err("ERR resulting score is not a number (NaN)".into());
             }
@@ -96,13 +99,14 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>, increments: bool) -> O
     let (mut added, mut changed) = (0, 0);
     let event = if options.increments { "zincr" } else { "zadd" };
     store.edit(call.key(), SortedSet, event, call.budget, |set| {
-        for ([_, member], score) in pairs.iter().zip(scores) {
-            let old = set.view().find(member).map(Member::score);
+        let put = |set: &mut Editor<'_>, &(name, score): &(&[u8], f64)| {
+            let old = set.view().find(name).map(Member::score);
             if let Some(new) = options.next_score(old, score).filter(|new| Some(*new) != old) {
-                added += usize::from(set.put_score(member, new));
+                added += usize::from(set.put_score(name, new));
                 changed += 1;
             }
-        }
+        };
+        set.for_each(&members, |&(name, score)| (name, Some(score)), put);
         changed > 0
     })?;
     match options.increments {

@@ -41,6 +41,9 @@ const BLOCK_SHARE_BYTES_MAX: usize = 256;
 /// The per-collection overhead that we count on top of its elements.
 const OVERHEAD_BYTES: usize = 256;
 
+/// With this many elements, a collection no longer fits into the cache of one core.
+const LARGE_LEN: usize = 10_000;
+
 /// The type of a key. The numeric values are part of the checkpoint and command formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the types of Redis")]
@@ -258,19 +261,24 @@ impl Collection {
 
     /// A field of a hash, or a member of a set or sorted set.
     pub(crate) fn find(&self, name: &[u8]) -> Option<&Element> {
-        self.elements.get(self.elements.search(hash(name), name).ok()?)
+        self.elements.locate(hash(name), name).ok().map(|(_, element)| element)
     }
 
     /// Adds or replaces a field or member. Returns whether it is new.
     pub(crate) fn put(&mut self, name: &[u8], value: &[u8]) -> bool {
-        let order = hash(name);
-        let found = self.elements.search(order, name);
-        if let Ok(rank) = found {
-            self.remove_at(rank);
-        } else {
-            self.order.take_if(|order| !order.insert(name));
+        let element = Element::new(hash(name), name, value);
+        let found = self.elements.search(element.order, name);
+        match found {
+            Ok(rank) => {
+                let old = self.elements.replace(rank, element.clone());
+                self.on_removed(&old);
+                self.on_added(&element);
+            }
+            Err(rank) => {
+                self.order.take_if(|order| !order.insert(name));
+                self.insert_at(rank, element);
+            }
         }
-        self.insert_at(found.unwrap_or_else(|rank| rank), Element::new(order, name, value));
         found.is_err()
     }
 
@@ -285,36 +293,61 @@ impl Collection {
     }
 
     pub(crate) fn insert_at(&mut self, rank: usize, element: Element) {
+        self.on_added(&element);
+        if self.has_blocks() {
+            self.blocks.insert(rank, element);
+        } else {
+            self.elements.insert(rank, element);
+        }
+    }
+
+    pub(crate) fn remove_at(&mut self, rank: usize) {
+        if self.has_blocks() {
+            let bytes = self.blocks.remove(rank);
+            self.deduct(bytes);
+        } else {
+            let element = self.elements.remove(rank);
+            self.on_removed(&element);
+        }
+    }
+
+    /// Adds an element to the sizes, and to the second tree of a sorted set.
+    fn on_added(&mut self, element: &Element) {
         self.element_bytes += self.accounted(element.bytes());
         self.content_bytes += element.bytes();
-        if self.has_blocks() {
-            return self.blocks.insert(rank, element);
-        }
         if self.kind == Kind::SortedSet {
             let order = number(element.value());
             let place = self.ranked.rank(order, element.name());
             self.ranked.insert(place, element.with_order(order));
         }
-        self.elements.insert(rank, element);
     }
 
-    pub(crate) fn remove_at(&mut self, rank: usize) {
-        let bytes = if self.has_blocks() {
-            self.blocks.remove(rank)
-        } else {
-            self.remove_member(rank).bytes()
-        };
-        self.element_bytes -= self.accounted(bytes);
-        self.content_bytes -= bytes;
-    }
-
-    fn remove_member(&mut self, rank: usize) -> Element {
-        let element = self.elements.remove(rank);
+    fn on_removed(&mut self, element: &Element) {
+        self.deduct(element.bytes());
         if self.kind == Kind::SortedSet {
             let place = self.ranked.search(number(element.value()), element.name());
             self.ranked.remove(place.expect("both trees have each member"));
         }
-        element
+    }
+
+    fn deduct(&mut self, bytes: usize) {
+        self.element_bytes -= self.accounted(bytes);
+        self.content_bytes -= bytes;
+    }
+
+    /// Whether searches are likely to miss the CPU cache.
+    pub(crate) fn is_large(&self) -> bool {
+        self.elements.len() >= LARGE_LEN
+    }
+
+    /// The searches for finding this name and giving it this score. See [`Tree::prefetch`].
+    pub(crate) fn searches(
+        &self,
+        name: &[u8],
+        score: Option<f64>,
+    ) -> impl Iterator<Item = (&Tree, u64)> + use<'_> {
+        let by_score = score.map(|score| (&self.ranked, score_order(score)));
+        by_score.into_iter().chain([(&self.elements, hash(name))])
     }
 
     /// Removes these ranks of [`Collection::by_rank`].

@@ -8,7 +8,7 @@
 use crate::data::collection::{Collection, Kind, score_order};
 use crate::data::packed::{self, ITEM_BYTES_MAX, Packed};
 use crate::data::page::Value;
-use crate::data::tree::Element;
+use crate::data::tree::{Element, Tree};
 use crate::data::view::View;
 use crate::dialect::Dialect;
 use crate::limits::budget::{CHANGE_WORK, PACK_WORK, PACKED_BYTES_PER_WORK};
@@ -17,6 +17,8 @@ use std::ops::Range;
 /// Every change copies a packed collection, so after this many changes a bulk command switches to a
 /// tree.
 const COPIES_MAX: usize = 64;
+/// The paths to this many members fit into the first-level cache.
+const PREFETCHED_MAX: usize = 16;
 
 enum State<'a> {
     /// A packed or absent collection that has not changed yet.
@@ -114,6 +116,26 @@ impl<'a> Editor<'a> {
         self.state = State::Packed(bytes);
         if !fits {
             self.tree();
+        }
+    }
+
+    /// Calls `change` for each item. In a large collection, this prefetches the `member` of several
+    /// items at a time, which is a name and perhaps its new score.
+    pub(crate) fn for_each<'i, T>(
+        &mut self,
+        items: &'i [T],
+        member: impl Fn(&'i T) -> (&'i [u8], Option<f64>),
+        mut change: impl FnMut(&mut Self, &'i T),
+    ) {
+        for chunk in items.chunks(PREFETCHED_MAX) {
+            // `Store::prepare` has taken care of a single one.
+            if let (View::Tree(tree), [_, _, ..]) = (self.view(), chunk)
+                && tree.is_large()
+            {
+                let members = chunk.iter().map(&member);
+                Tree::prefetch(members.flat_map(|(name, score)| tree.searches(name, score)));
+            }
+            chunk.iter().for_each(|item| change(self, item));
         }
     }
 

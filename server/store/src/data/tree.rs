@@ -9,6 +9,7 @@
 //! We can't use the maintained persistent collection crates, because the maps in `rpds` and `imbl`
 //! have no access by rank, which `ZRANK` and `ZRANGE` need.
 
+use std::hint::black_box;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -192,9 +193,60 @@ impl Tree {
 
     /// The rank of an element in a sorted tree, or else the rank at which it belongs.
     pub(crate) fn search(&self, order: u64, name: &[u8]) -> Result<usize, usize> {
-        let rank = self.rank(order, name);
-        let is_found = self.get(rank).is_some_and(|it| it.order == order && it.name() == name);
-        if is_found { Ok(rank) } else { Err(rank) }
+        self.locate(order, name).map(|(rank, _)| rank)
+    }
+
+    /// Like [`Tree::search`], but also returns the element.
+    pub(crate) fn locate(&self, order: u64, name: &[u8]) -> Result<(usize, &Element), usize> {
+        let (leaf, first) = self.leaf_before(order, name).ok_or(0usize)?;
+        let index = leaf.rank(order, name);
+        let rank = first + index;
+        let next = leaf.get(index).or_else(|| self.get(rank));
+        next.filter(|it| it.order == order && it.name() == name).map(|it| (rank, it)).ok_or(rank)
+    }
+
+    /// Replaces the element at a rank below the length by one with the same order and name.
+    pub(crate) fn replace(&mut self, mut rank: usize, element: Element) -> Element {
+        let mut node = self.root.as_mut().expect("the rank is below the length");
+        loop {
+            match &mut node.content {
+                Content::Leaf(leaf) => {
+                    return std::mem::replace(&mut Arc::make_mut(leaf)[rank], element);
+                }
+                Content::Branch(children) => {
+                    let index = descend(children, &mut rank);
+                    node = &mut Arc::make_mut(children)[index];
+                }
+            }
+        }
+    }
+
+    /// Loads the paths to these orders into the CPU cache.
+    ///
+    /// A search of a tree that exceeds the cache waits for memory several times in a row, which
+    /// takes longer than the rest of a command. We descend all paths together, level by level,
+    /// because the CPU can overlap independent reads. As in `Table::prefetch`, the reads of a step
+    /// have a loop of their own, since a mispredicted search would cancel those in flight.
+    pub(crate) fn prefetch<'a>(searches: impl Iterator<Item = (&'a Self, u64)>) {
+        let roots = searches.filter_map(|(tree, order)| Some((tree.root.as_ref()?, order)));
+        let mut paths: Vec<_> = roots.collect();
+        let mut leaves = Vec::with_capacity(paths.len());
+        while !paths.is_empty() {
+            black_box(paths.iter().map(|(node, _)| node.width()).sum::<usize>());
+            black_box(paths.iter().fold(0, |sum, (node, _)| sum ^ node.touch()));
+            paths.retain_mut(|(node, order)| match &node.content {
+                Content::Leaf(leaf) => {
+                    leaves.extend(leaf.iter().find(|element| element.order == *order));
+                    false
+                }
+                Content::Branch(children) => {
+                    let index = children[1..].iter().take_while(|it| it.order <= *order).count();
+                    *node = &children[index];
+                    true
+                }
+            });
+        }
+        black_box(leaves.iter().fold(0, |sum, element| sum ^ element.data[0]));
     }
 
     /// The elements with these ranks, from the front or from the back.
@@ -209,6 +261,8 @@ impl Tree {
             if elements.as_slice().is_empty() {
                 let (leaf, indexes) = leaves.next()?;
                 elements = leaf[indexes].iter();
+                // Each element has its own allocation. Reading them together overlaps the misses.
+                black_box(elements.clone().fold(0, |sum, element| sum ^ element.data[0]));
             }
             if is_reversed { elements.next_back() } else { elements.next() }
         })
@@ -226,11 +280,17 @@ impl<L: Leaf> Tree<L> {
 
     /// The number of elements of a sorted tree that precede this order and name.
     pub(crate) fn rank(&self, order: u64, name: &[u8]) -> usize {
-        let Some(mut node) = self.root.as_ref() else { return 0 };
+        self.leaf_before(order, name).map_or(0, |(leaf, first)| first + leaf.rank(order, name))
+    }
+
+    /// The last leaf of a sorted tree that starts before this order and name, or else the first
+    /// one. It comes with the rank of its first element.
+    fn leaf_before(&self, order: u64, name: &[u8]) -> Option<(&L, usize)> {
+        let mut node = self.root.as_ref()?;
         let mut rank = 0;
         loop {
             match &node.content {
-                Content::Leaf(leaf) => return rank + leaf.rank(order, name),
+                Content::Leaf(leaf) => return Some((leaf, rank)),
                 Content::Branch(children) => {
                     let starts_before = |child: &Node<L>| child.first_leaf().starts_before(name);
                     let index = count_before(&children[1..], order, |it| it.order, starts_before);
@@ -301,6 +361,24 @@ impl<L: Leaf> Tree<L> {
                 Content::Leaf(leaf) => return Some((leaf, rank)),
                 Content::Branch(children) => node = &children[descend(children, &mut rank)],
             }
+        }
+    }
+}
+
+impl Node<Vec<Element>> {
+    /// The number of children or elements.
+    fn width(&self) -> usize {
+        match &self.content {
+            Content::Leaf(leaf) => leaf.len(),
+            Content::Branch(children) => children.len(),
+        }
+    }
+
+    /// Reads every other child or element, of which a cache line holds at least two.
+    fn touch(&self) -> u64 {
+        match &self.content {
+            Content::Leaf(leaf) => leaf.iter().step_by(2).fold(0, |sum, it| sum ^ it.order),
+            Content::Branch(nodes) => nodes.iter().step_by(2).fold(0, |sum, it| sum ^ it.order),
         }
     }
 }

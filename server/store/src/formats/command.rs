@@ -34,6 +34,9 @@ use crate::limits::budget::TIME_LIMIT_RANGE_MS;
 use crate::limits::disks::DiskLimit;
 use bytes::{BufMut, BytesMut};
 
+/// See [`probable_keys`].
+const PROBABLE_KEYS_MAX: usize = 8;
+
 /// The codes that have no row in the command table. Never renumber or reuse them.
 pub(crate) mod code {
     pub(super) const SELECT: u8 = 2;
@@ -356,13 +359,25 @@ impl<'a> Command<'a> {
     }
 }
 
-/// Returns the first argument of an encoded table command, which is usually a key. For other
-/// commands the result is meaningless.
+/// Passes the probable keys of an encoded command to `found`: the first argument of each table
+/// command in it, or the keys of a script.
 ///
 /// This is only a hint for prefetching, so a wrong result costs no more than a cache miss.
-pub(crate) fn first_argument(command: &[u8]) -> Option<&[u8]> {
+#[inline]
+pub(crate) fn probable_keys<'a>(command: &'a [u8], found: impl FnMut(&'a [u8])) {
     // Skip the code and the argument count, assuming that the count fits in one byte.
-    take_bytes(&mut split_database(command).1.get(2..)?)
+    let first_argument = |command| take_bytes(&mut split_database(command).1.get(2..)?);
+    let (_, bare) = split_database(command);
+    if !matches!(bare, [code::TRANSACTION | code::EVAL | code::EFFECTS, ..]) {
+        return first_argument(command).into_iter().for_each(found);
+    }
+    match Command::decode(bare) {
+        Ok(Command::Eval(script)) => script.keys().take(PROBABLE_KEYS_MAX).for_each(found),
+        Ok(Command::Transaction { commands, .. } | Command::Effects { writes: commands, .. }) => {
+            commands.iter().take(PROBABLE_KEYS_MAX).filter_map(first_argument).for_each(found);
+        }
+        _ => {}
+    }
 }
 
 #[inline]
