@@ -109,6 +109,29 @@ pub(crate) fn to_lua(lua: &Lua, reply: &mut &[u8], is_resp3: bool) -> Result<Val
     }
 }
 
+/// Appends what a script replies if it returns the next command reply in RESP2. This equals `to_lua`
+/// followed by `to_reply`, but runs in the replica and needs no Lua state.
+pub(crate) fn as_returned(reply: &mut &[u8], out: &mut BytesMut) -> Option<()> {
+    let token = Token::take(reply)?;
+    let is_flat = matches!(token, Token::Pairs(_));
+    let length = token.elements() * if is_flat { 2 } else { 1 };
+    let returned = match token {
+        Token::Nil | Token::NilArray => Token::Nil,
+        Token::Ok => Token::Simple(b"OK"),
+        Token::Int(value) => Token::Int(truncate(value as f64)),
+        Token::Double(text) => Token::Bulk(text),
+        Token::Simple(_) | Token::Error(_) | Token::Bulk(_) => token,
+        _ => Token::Array(length),
+    };
+    returned.encode(out);
+    (0..length).try_for_each(|index| {
+        if is_flat && index % 2 == 0 {
+            Token::take(reply)?;
+        }
+        as_returned(reply, out)
+    })
+}
+
 /// Converts a Lua value into a reply and appends it. Numbers are truncated to integers, and an
 /// array ends at its first nil.
 pub(crate) fn to_reply(

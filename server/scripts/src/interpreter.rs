@@ -17,8 +17,8 @@ use mlua::{
 };
 use quorate_store::{Aborted, Args, OwnedArgs};
 use sha1::{Digest, Sha1};
-use std::cell::{Cell, OnceCell};
-use std::collections::HashMap;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
 
@@ -39,7 +39,7 @@ const EXPANSION_MAX: usize = 128;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Limits {
     /// The reason for aborting the script, set once it has exceeded a limit.
-    met: Rc<OnceCell<Aborted>>,
+    met: Rc<RefCell<Option<Aborted>>>,
     /// The maximum size of any buffer that we build outside of Lua's heap, such as a command's
     /// arguments, an encoded value or the reply.
     working_bytes: Rc<Cell<usize>>,
@@ -48,7 +48,7 @@ pub(crate) struct Limits {
 impl Limits {
     /// Aborts the script, so that it has no effect.
     fn abort(&self, reason: Aborted) -> Error {
-        self.met.get_or_init(|| reason);
+        self.met.borrow_mut().get_or_insert(reason);
         Error::runtime("aborted")
     }
 
@@ -81,6 +81,8 @@ pub(crate) enum Request<'a> {
     /// Execute a command whose reply only matters if it is an error. It may be held back until a
     /// later request or the end of the script, and has no reply until then.
     Defer(Args<'a>),
+    /// Like `Defer`, for a command whose reply the script returns right away.
+    Return(Args<'a>),
     /// Execute the deferred commands now. This request has no reply of its own.
     Flush,
 }
@@ -147,10 +149,12 @@ pub(crate) struct Machine {
     lua: Lua,
     /// The globals that all scripts share. Scripts cannot modify them.
     environment: Table,
+    /// `KEYS` and `ARGV`.
+    list_names: [LuaString; 2],
     /// Calls a script.
     run: Function,
     limits: Limits,
-    scripts: HashMap<Vec<u8>, Function>,
+    scripts: BTreeMap<Vec<u8>, Function>,
 }
 
 fn internal(error: Error) -> Aborted {
@@ -174,7 +178,8 @@ impl Machine {
         lua.globals().set_safeenv(true);
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (environment, run) = prelude.call(natives(&lua, &limits, execute, version)?)?;
-        Ok(Self { lua, environment, run, limits, scripts: HashMap::new() })
+        let list_names = [lua.create_string("KEYS")?, lua.create_string("ARGV")?];
+        Ok(Self { lua, environment, list_names, run, limits, scripts: BTreeMap::new() })
     }
 
     /// Whether this state uses so much memory that it must be replaced.
@@ -195,7 +200,8 @@ impl Machine {
     /// an error.
     ///
     /// # Errors
-    /// Fails if the script exceeded a limit. The caller must then drop this state.
+    /// Fails if the script exceeded a limit. The caller must then drop this state. Also fails if
+    /// [`Execute`] does, which leaves the state usable.
     pub(crate) fn run(
         &self,
         sha: &[u8],
@@ -205,7 +211,7 @@ impl Machine {
     ) -> Result<(), Aborted> {
         self.limits.working_bytes.set(working_bytes);
         let result = self.call(sha, lists, reply);
-        match (self.limits.met.get().cloned(), result) {
+        match (self.limits.met.take(), result) {
             (Some(reason), _) => Err(reason),
             (None, Err(Error::MemoryError(_))) => Err(OVER_MEMORY.into()),
             (None, Err(Error::RuntimeError(text))) => Err(format!("ERR {text}").into()),
@@ -217,21 +223,23 @@ impl Machine {
         let Self { lua, environment, limits, .. } = self;
         let limit = lua.used_memory() + MEMORY_MULTIPLE * limits.working_bytes.get();
         environment.set_readonly(false);
-        for (name, arguments) in ["KEYS", "ARGV"].into_iter().zip(lists) {
+        for (name, arguments) in self.list_names.iter().zip(lists) {
             let list = lua.create_sequence_from(arguments.iter().map(LuaString::wrap))?;
             environment.raw_set(name, list)?;
         }
         environment.set_readonly(true);
 
         lua.set_memory_limit(limit)?;
-        let (result, resp): (Value, u8) = self.run.call(&self.scripts[sha])?;
+        let returned = self.run.call(&self.scripts[sha]);
         lua.set_memory_limit(0)?;
+        let (result, resp): (Value, u8) = returned?;
         conversion::to_reply(&result, resp == 3, limits, reply)
     }
 }
 
 /// The core of `redis.call`. The first argument selects the mode: 2 or 3 for a call whose reply
-/// uses that RESP version, 1 for a command that may be deferred, and 0 for a flush.
+/// uses that RESP version, 1 for a command that may be deferred, 4 for one whose reply is returned,
+/// and 0 for a flush.
 fn command_function(lua: &Lua, limits: Limits, mut execute: Execute) -> mlua::Result<Function> {
     let mut args = OwnedArgs::default();
     let mut reply = BytesMut::new();
@@ -240,6 +248,7 @@ fn command_function(lua: &Lua, limits: Limits, mut execute: Execute) -> mlua::Re
             let request = match mode {
                 0 => Request::Flush,
                 1 => Request::Defer(args.args()),
+                4 => Request::Return(args.args()),
                 _ => Request::Call(args.args()),
             };
             execute(request, &mut reply).map_err(|reason| limits.abort(reason))?;

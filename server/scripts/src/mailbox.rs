@@ -5,13 +5,17 @@
 //! serves both directions. A message that doesn't fit is sent in parts, and the receiver asks for
 //! each part in turn.
 //!
+//! While it has control, the worker can also post short messages, which need no answer. They pile up
+//! in a second buffer without waking the replica. It finds them at its next check at the latest,
+//! and reads them all before the message that hands control back to it.
+//!
 //! A malicious script may have taken over the worker (see `confinement.rs`), so the replica doesn't
 //! trust anything in this memory. It copies each part out before parsing it, and limits the message
 //! length.
 
 use bytes::{Buf, BytesMut};
 use quorate_ffi::memory::SharedMemory;
-use quorate_store::frame::{frames, put_varint};
+use quorate_store::frame::{frames, put_bytes, put_varint};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::thread::sched_getcpu;
 use std::cell::Cell;
@@ -25,16 +29,21 @@ use std::time::{Duration, Instant};
 const SLEEPS: [usize; 2] = [0, 8];
 /// The offset of the replica's process ID.
 const REPLICA_ID: usize = 16;
+/// The offset of the total length of the posts since the replica's last message.
+const POSTED: usize = 64;
 /// The offset of the [`Header`]. It shares its cache line only with the first bytes of the part.
 const HEADER: usize = 128;
 const PART: usize = HEADER + 8;
 const PART_BYTES_MAX: usize = u16::MAX as usize;
+/// The offset of the posts. Each has a word with its length, and is padded to whole words.
+const POSTS: usize = (PART + PART_BYTES_MAX).next_multiple_of(8);
+const POSTS_BYTES_MAX: usize = 64 << 10;
 
 /// A buffer that has grown beyond this is released.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
-/// How long to spin before sleeping. Most answers arrive within this time, which is faster than
+/// How long to spin by default before sleeping. Most answers arrive within this time, which is faster than
 /// waking a process on another core.
-const POLL_TIME: Duration = Duration::from_micros(50);
+pub(crate) const POLL_TIME: Duration = Duration::from_micros(50);
 /// How often the replica checks on the worker while waiting for it.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -123,9 +132,15 @@ pub(crate) struct Mailbox {
     side: Side,
     /// The core that the other side last ran on.
     other_core: u32,
+    /// Whether the other side was asleep at our last message, and so may wake up on any core.
+    has_woken: Cell<bool>,
     yields: Yields,
     /// The message that is being sent, or was received.
     buffer: BytesMut,
+    /// The length of the posts that this side has written or read since its last message.
+    posts_bytes: usize,
+    /// How long to spin before sleeping.
+    pub(crate) poll_time: Duration,
     /// Maximum length of a message from the other side.
     pub(crate) message_bytes_max: usize,
 }
@@ -136,14 +151,14 @@ impl Mailbox {
     pub(crate) fn create() -> io::Result<File> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = File::from(memfd_create("quorate-scripts", flags)?);
-        file.set_len((PART + PART_BYTES_MAX).next_multiple_of(8) as u64)?;
+        file.set_len((POSTS + POSTS_BYTES_MAX) as u64)?;
         fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW)?;
         Ok(file)
     }
 
     pub(crate) fn open(file: &File, side: Side) -> io::Result<Self> {
         let memory = SharedMemory::of_file(file)?;
-        if memory.len() < PART + PART_BYTES_MAX {
+        if memory.len() < POSTS + POSTS_BYTES_MAX {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         if side == Side::Replica {
@@ -153,8 +168,11 @@ impl Mailbox {
             memory,
             side,
             other_core: u32::MAX,
+            has_woken: Cell::new(false),
             yields: Yields::default(),
             buffer: BytesMut::new(),
+            posts_bytes: 0,
+            poll_time: POLL_TIME,
             message_bytes_max: usize::MAX,
         })
     }
@@ -171,9 +189,28 @@ impl Mailbox {
         frames: impl IntoIterator<Item = &'a [u8]>,
         check: Check<'_>,
     ) -> io::Result<u8> {
+        self.send(tag, frames, check)?;
+        self.receive(check)
+    }
+
+    /// Sends a message with a tag other than 0. Any unread posts are dropped.
+    pub(crate) fn send<'a>(
+        &mut self,
+        tag: u8,
+        frames: impl IntoIterator<Item = &'a [u8]>,
+        check: Check<'_>,
+    ) -> io::Result<()> {
+        self.posts_bytes = 0;
+        if self.side == Side::Replica && self.has_post() {
+            self.memory.store(POSTED, 0);
+        }
         self.clear();
         for frame in frames {
             put_varint(&mut self.buffer, frame.len() as u64);
+            if self.buffer.len() + frame.len() < PART_BYTES_MAX {
+                self.buffer.extend_from_slice(frame);
+                continue;
+            }
             // Send a long frame piece by piece as we copy it, so that we never hold two full
             // copies.
             for piece in frame.chunks(PART_BYTES_MAX).chain([&[][..]]) {
@@ -186,7 +223,52 @@ impl Mailbox {
             }
         }
         self.put(tag, &self.buffer);
-        self.receive(check)
+        Ok(())
+    }
+
+    /// Posts a message to the replica. Returns `false` if there is no room for it.
+    pub(crate) fn post(&mut self, frames: &[&[u8]]) -> bool {
+        // A length takes at most three bytes, and the word with the total length eight.
+        let bytes_max: usize = frames.iter().map(|frame| 3 + frame.len()).sum();
+        if self.posts_bytes + 8 + bytes_max > POSTS_BYTES_MAX {
+            return false;
+        }
+        self.buffer.clear();
+        self.buffer.extend_from_slice(&[0; 8]);
+        frames.iter().for_each(|frame| put_bytes(&mut self.buffer, frame));
+        let length = self.buffer.len() as u64 - 8;
+        self.buffer[..8].copy_from_slice(&length.to_le_bytes());
+
+        self.memory.copy_in(POSTS + self.posts_bytes, &self.buffer);
+        self.posts_bytes += self.buffer.len().next_multiple_of(8);
+        self.memory.store(POSTED, self.posts_bytes as u64);
+        true
+    }
+
+    /// Receives the worker's next post. Returns `false` if its next message is not a post.
+    pub(crate) fn receive_post(&mut self, check: Check<'_>) -> io::Result<bool> {
+        if !self.has_post() {
+            let waited = self.wait_or(|| self.has_post(), check);
+            // A post counts even if the worker has failed since.
+            if !self.has_post() {
+                return waited.map(|_| false);
+            }
+        }
+
+        let start = self.posts_bytes + 8;
+        let room = POSTS_BYTES_MAX.checked_sub(start).ok_or(io::ErrorKind::InvalidData)?;
+        let length = self.memory.load(POSTS + self.posts_bytes) as usize;
+        if length > room {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        self.clear();
+        self.memory.append_out(POSTS + start, length, &mut self.buffer);
+        self.posts_bytes = start + length.next_multiple_of(8);
+        Ok(true)
+    }
+
+    fn has_post(&self) -> bool {
+        self.memory.load(POSTED) > self.posts_bytes as u64
     }
 
     /// Receives a message, and returns its tag.
@@ -199,8 +281,7 @@ impl Mailbox {
             if start > self.message_bytes_max {
                 return Err(io::ErrorKind::InvalidData.into());
             }
-            self.buffer.resize(start + usize::from(header.length), 0);
-            self.memory.copy_out(PART, &mut self.buffer[start..]);
+            self.memory.append_out(PART, header.length.into(), &mut self.buffer);
             if header.tag != 0 {
                 return Ok(header.tag);
             }
@@ -224,29 +305,39 @@ impl Mailbox {
         let header = Header { sender: self.side as u8, tag, length: part.len() as u16, core };
         self.memory.copy_in(PART, part);
         self.memory.store(HEADER, header.encode());
+        self.wake();
+    }
 
+    /// Wakes the other side if it sleeps.
+    pub(crate) fn wake(&self) {
         // Pairs with the memory fence in `wait`. Either this side sees the sleep flag, or the other
         // side sees the header.
         fence(Ordering::SeqCst);
-        if self.memory.load(SLEEPS[1 - self.side as usize]) != 0 {
+        self.has_woken.set(self.memory.load(SLEEPS[1 - self.side as usize]) != 0);
+        if self.has_woken.get() {
             self.memory.wake(HEADER);
         }
     }
 
     /// Waits until the other side hands control back.
-    ///
-    /// This first spins, or yields if the other side needs this core, and then goes to sleep.
     fn wait(&self, check: Check<'_>) -> io::Result<Header> {
+        self.wait_or(|| false, check)
+    }
+
+    /// Like `wait`, but also returns once `is_ready` holds.
+    ///
+    /// This first spins, or yields if the other side may need this core, and then goes to sleep.
+    fn wait_or(&self, is_ready: impl Fn() -> bool, check: Check<'_>) -> io::Result<Header> {
         check()?;
         let started = Instant::now();
-        let shares_core = self.other_core == sched_getcpu() as u32;
+        let shares_core = self.has_woken.get() || self.other_core == sched_getcpu() as u32;
         loop {
             let word = self.memory.load(HEADER);
             let header = Header::decode(word);
-            if header.sender != self.side as u8 {
+            if header.sender != self.side as u8 || is_ready() {
                 return Ok(header);
             }
-            if started.elapsed() < POLL_TIME {
+            if started.elapsed() < self.poll_time {
                 if !shares_core {
                     std::hint::spin_loop();
                     continue;
@@ -256,6 +347,7 @@ impl Mailbox {
                 }
             }
 
+            check()?;
             // Only the replica has anything to check while it waits. The worker sleeps without a
             // timeout, so it uses no CPU time while idle.
             let timeout = (self.side == Side::Replica).then_some(CHECK_INTERVAL);
@@ -263,7 +355,6 @@ impl Mailbox {
             fence(Ordering::SeqCst);
             self.memory.sleep_while(HEADER, word, timeout);
             self.memory.store(SLEEPS[self.side as usize], 0);
-            check()?;
         }
     }
 
@@ -339,6 +430,32 @@ mod tests {
         };
         assert!(count_with_one_slow_in(3) < 200);
         assert!(count_with_one_slow_in(200) > 90_000);
+    }
+
+    #[test]
+    fn posts_arrive_in_order_before_a_failure() {
+        let [mut replica, mut worker] = pair();
+        let text = |length| vec![7; length];
+        let count = (0..).take_while(|length| worker.post(&[&text(*length)])).count();
+        assert!(count > 100);
+
+        let failed = &mut || Err(io::ErrorKind::UnexpectedEof.into());
+        for length in 0..count {
+            assert!(replica.receive_post(failed).unwrap());
+            assert_eq!(replica.first(), text(length));
+        }
+        assert!(replica.receive_post(failed).is_err());
+    }
+
+    #[test]
+    fn posts_beyond_the_buffer_are_rejected() {
+        for length in [0, POSTS_BYTES_MAX as u64, u64::MAX] {
+            let [mut replica, worker] = pair();
+            worker.memory.store(POSTED, u64::MAX);
+            worker.memory.store(POSTS, length);
+            let mut posts = std::iter::repeat_with(|| replica.receive_post(&mut || Ok(())));
+            assert_eq!(posts.find_map(Result::err).unwrap().kind(), io::ErrorKind::InvalidData);
+        }
     }
 
     #[test]

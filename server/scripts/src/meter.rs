@@ -47,7 +47,7 @@ pub struct Meter {
     started: Instant,
     /// This thread's CPU time when the meter started.
     thread_before: Duration,
-    /// The CPU time that the worker is known to have used since the meter started.
+    /// The CPU time that the worker is known to have used for this script.
     pub(crate) worker: Duration,
 }
 
@@ -62,11 +62,10 @@ impl Meter {
     /// The CPU time used so far.
     pub fn spent(&self) -> Duration {
         let elapsed = self.started.elapsed();
-        if elapsed < SHORT {
-            return elapsed;
-        }
-        let thread = thread_time().saturating_sub(self.thread_before);
-        elapsed.min(thread + self.worker)
+        let own = || thread_time().saturating_sub(self.thread_before);
+        let spent = if elapsed < SHORT { elapsed } else { elapsed.min(own() + self.worker) };
+        // The worker may have run the script before this meter started.
+        spent.max(self.worker)
     }
 
     /// The elapsed time so far.

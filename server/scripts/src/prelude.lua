@@ -49,7 +49,7 @@ end
 -- the end of the script. A script that catches errors could notice the delay, so every function
 -- that catches errors calls `stop_deferring` first.
 
-local FLUSH, DEFER = 0, 1
+local FLUSH, DEFER, RETURN = 0, 1, 4
 local may_defer
 
 local function checked(reply)
@@ -58,6 +58,12 @@ local function checked(reply)
 end
 
 local function defer(...) checked(execute(may_defer and DEFER or resp, ...)) end
+
+-- The last call of a script that returns its result. The replica converts that reply as in RESP2.
+local function defer_last(...)
+    local reply = execute(may_defer and resp == 2 and RETURN or resp, ...)
+    return reply and checked(reply)
+end
 
 local function stop_deferring()
     if may_defer then checked(execute(FLUSH)) end
@@ -372,6 +378,7 @@ end
 -- `pairs(_G)`.
 local hidden = {
     __statement = function(callee) return rawequal(callee, call) and defer or callee end,
+    __returned = function(callee) return rawequal(callee, call) and defer_last or callee end,
     __length = table.freeze(setmetatable({}, table.freeze({
         __pow = function(_, value) return rawlen(value) end,
     }))),
@@ -388,8 +395,10 @@ return globals, function(script)
     resp = 2
     may_defer = true
     seed_low = nil
-    local is_ok, result = caught(pcall(script))
-    if is_ok or type(result) == 'table' and type(rawget(result, 'err')) == 'string' then
+    local is_ok, result = pcall(script)
+    if is_ok then return result, resp end
+    caught(false, result)
+    if type(result) == 'table' and type(rawget(result, 'err')) == 'string' then
         return result, resp
     end
     return { err = 'ERR ' .. (type(result) == 'table' and 'unknown error' or tostring(result)) }, resp

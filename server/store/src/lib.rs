@@ -35,7 +35,7 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 
-pub use atomic::scripts::{Aborted, Interpreter, Script, Workspace, is_unresolved};
+pub use atomic::scripts::{Aborted, Interpreter, Place, Script, Workspace, is_unresolved};
 pub use atomic::transaction::TRANSACTION_OVERHEAD_BYTES;
 pub use commands::{Keys, OPERATIONS, Operation, Timeout, VERSION, accepts, category};
 pub use data::collection::{Collection, Kind};

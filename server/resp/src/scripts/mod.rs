@@ -52,11 +52,14 @@ pub(crate) fn parse_call<'a>(
     }
 
     let source = (!form.by_sha).then(|| args.at(1));
-    *buffer = match source {
-        Some(source) => check_length(source).map(|()| sha_of(source).into())?,
-        None if args.at(1).len() == SHA_BYTES => args.at(1).to_ascii_lowercase(),
+    *buffer = Vec::with_capacity(SHA_BYTES + user.len() + peer.len());
+    match source {
+        Some(source) => buffer.extend(check_length(source).map(|()| sha_of(source))?.bytes()),
+        None if args.at(1).len() == SHA_BYTES => {
+            buffer.extend(args.at(1).iter().map(u8::to_ascii_lowercase));
+        }
         None => return Err(NO_SCRIPT.into()),
-    };
+    }
     buffer.extend_from_slice(user.as_bytes());
     buffer.extend_from_slice(peer.as_bytes());
     let (sha, caller) = buffer.split_at(SHA_BYTES);

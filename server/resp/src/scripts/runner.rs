@@ -17,7 +17,7 @@ use crate::wire::errors::ErrorText;
 use bytes::BytesMut;
 use quorate_scripts::{Meter, Worker};
 use quorate_store::category::{ADMIN, SCRIPTING};
-use quorate_store::{Aborted, Args, Command, Interpreter, Script, Token, Workspace};
+use quorate_store::{Aborted, Args, Command, Interpreter, OwnedArgs, Script, Token, Workspace};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -111,6 +111,7 @@ impl Runner {
                     .into(),
             ));
         };
+        worker.begin(script, workspace, &mut self.may_get(), meter)?;
         let mut caller = Caller {
             workspace,
             user: &user,
@@ -122,15 +123,28 @@ impl Runner {
         let execute = |args: Args<'_>, reply: &mut BytesMut| {
             caller.execute(args, reply).map(|()| caller.workspace.time_left())
         };
-        worker.run(script, meter, execute, reply)?;
+        worker.finish(script, meter, execute, reply)?;
         for command in caller.audited {
             audit::log(script.user, script.peer, &format!("{command} (script)"));
         }
         Ok(Ok(()))
     }
 
+    /// Returns a function that says whether a user may `GET` a key.
+    fn may_get(&self) -> impl FnMut(&[u8], &[u8]) -> bool {
+        let mut request = OwnedArgs::default();
+        move |user, key| {
+            request.clear();
+            request.push(b"get");
+            request.push(key);
+            let args = request.args();
+            let call = resolve(args).ok().zip(self.users.find(user));
+            call.is_some_and(|(spec, user)| spec.authorize(&user, args).is_ok())
+        }
+    }
+
     /// Takes the worker, starting it first if necessary.
-    fn take_worker(&mut self, working_bytes: usize) -> Result<Worker, ErrorText> {
+    fn take_worker(&mut self, workspace: &Workspace<'_>) -> Result<Worker, ErrorText> {
         if !self.allows_scripts {
             return Err(
                 "ERR scripts are disabled on the leader. To allow them, set client.scripts = true \
@@ -138,6 +152,8 @@ impl Runner {
                     .into(),
             );
         }
+        self.worker.take_if(|worker| !worker.expects(workspace) && !worker.cancel());
+        let working_bytes = workspace.working_bytes();
         let worker = self.worker.take().map_or_else(|| Worker::start(self.worker_arguments), Ok);
         worker.and_then(|mut it| it.set_working_bytes(working_bytes).map(|()| it)).map_err(
             |error| {
@@ -164,6 +180,10 @@ impl Interpreter for Runner {
         self.worker.take_if(Worker::has_ended);
     }
 
+    fn end_batch(&mut self) {
+        self.worker.take_if(|worker| !worker.cancel());
+    }
+
     fn run(
         &mut self,
         script: &Script<'_>,
@@ -171,7 +191,7 @@ impl Interpreter for Runner {
         reply: &mut BytesMut,
     ) -> Result<(), Aborted> {
         let mut meter = Meter::start(workspace.time_left());
-        let ran = match self.take_worker(workspace.working_bytes()) {
+        let ran = match self.take_worker(workspace) {
             Ok(mut worker) => {
                 let ran = self.run_in((&mut worker, &mut meter), script, workspace, reply);
                 self.worker = Some(worker).filter(Worker::is_usable);

@@ -11,6 +11,7 @@ mod limits;
 mod operators;
 mod pipelines;
 mod random_scripts;
+mod script_batches;
 mod scripts;
 mod subscriptions;
 mod users;

@@ -129,6 +129,31 @@ async fn a_command_whose_reply_is_discarded_fails_at_its_place() {
     }
 }
 
+/// The replica converts a reply that the script returns right away, and the worker any other.
+#[tokio::test]
+async fn returned_reply_is_converted_like_a_stored_one() {
+    let setup = "HELLO 3\r\nSET n 9007199254740993\r\nHSET h f v\r\nZADD z 1.5 a 2 b\r\nSADD s m\r\n\
+                 XADD x 1-1 f v\r\n";
+    let commands = "incr n;get n;get absent;set k v;type h;mget n absent;hgetall h;smembers s;\
+                    zscore z a;zrange z 0 -1 withscores;zpopmin z;zpopmin z 2;zmpop 1 z min;\
+                    zrandmember z 0 withscores;xread streams x 0;xinfo stream x;lpop absent 2;\
+                    incr h;time";
+    for command in commands.split(';') {
+        let call = format!("redis.call('{}')", command.replace(' ', "', '"));
+        for prefix in ["", "redis.setresp(3)"] {
+            let mut replies = Vec::new();
+            for script in [format!("return {call}"), format!("local it = {call} return it")] {
+                let mut c = Client::connect(&Single::new(1));
+                c.send(setup.as_bytes()).await;
+                c.send(&encode(&["EVAL", &format!("{prefix} {script}"), "0"])).await;
+                c.send(b"QUIT\r\n").await;
+                replies.push(String::from_utf8(c.read_to_end().await).expect("text"));
+            }
+            assert_eq!(replies[0], replies[1], "{prefix} {command}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn scripts_are_remembered_by_their_hash() {
     let mut c = Client::connect(&Single::new(1));

@@ -67,6 +67,10 @@ const REPLY_BYTE_CREDIT: u64 = 200;
 const EXTENSION_MAX: u32 = 40;
 /// Once a batch has grown by this many bytes, no more scripts are run in it.
 const BATCH_GROWTH_BYTES: usize = 4 << 20;
+/// The number of commands whose keys are prefetched together.
+const PREPARED: usize = 32;
+/// Most scripts have shorter replies, so their buffers do not grow.
+const USUAL_REPLY_BYTES: usize = 256;
 const OTHER_STATE: &str = "ERR the script's writes were applied, but gave different results than on the leader. This \
      means that a replica's state has diverged. Run `quorate status` to find out which";
 const TOO_LARGE: Failure = Failure::hard_limit(
@@ -125,6 +129,9 @@ pub trait Interpreter {
     /// active application version.
     fn begin_batch(&mut self, _version: u32) {}
 
+    /// Called after the last script that a batch runs, which may not be the last one that it has.
+    fn end_batch(&mut self) {}
+
     /// Runs a script and appends one reply, which may be an error. The implementation must stop the
     /// script once [`Workspace::time_left`] has passed, and report the time it took to
     /// [`Workspace::spend`].
@@ -160,6 +167,10 @@ impl Interpreter for () {
 #[derive(Debug)]
 pub struct Workspace<'a> {
     store: &'a mut Store,
+    /// See [`Place::position`].
+    position: usize,
+    /// The batch's later commands. Empty in a transaction, whose own scripts come first.
+    later: &'a [&'a [u8]],
     /// The size of the state before the script.
     before: Size,
     /// The CPU time used so far, in nanoseconds.
@@ -182,7 +193,33 @@ pub struct Workspace<'a> {
     too_large: Failure,
 }
 
-impl Workspace<'_> {
+impl<'a> Workspace<'a> {
+    /// The place of the running script.
+    pub fn place(&self) -> Place {
+        Place { position: self.position, database: self.store.selected }
+    }
+
+    /// The scripts that run next unless the batch ends. The list stops at a transaction that has to
+    /// be resolved.
+    pub fn next_scripts(&self) -> impl Iterator<Item = (Place, Script<'a>)> + use<'a> {
+        let commands = (self.position + 1..).zip(self.later);
+        let unresolved = commands.filter_map(|(position, command)| {
+            let (database, command) = decode_unresolved(command)?;
+            Some((Place { position, database }, command))
+        });
+        unresolved.map_while(|(place, command)| match command {
+            Command::Eval(script) => Some((place, script)),
+            _ => None,
+        })
+    }
+
+    /// What `GET` would reply now, unless that is an error.
+    pub fn peek(&self, database: u8, key: &[u8]) -> Option<Token<'_>> {
+        let database = self.store.databases.get(usize::from(database));
+        let value = database.map_or(Ok(None), |database| database.string(key)).ok()?;
+        Some(value.map_or(Token::Nil, Token::Bulk))
+    }
+
     /// The replicated time, in milliseconds since the Unix epoch. It is constant during a script.
     pub fn time_ms(&self) -> u64 {
         self.store.time_ms()
@@ -325,9 +362,14 @@ pub(crate) fn is_script(command: &[u8]) -> bool {
 /// Whether the leader must resolve an encoded command, because it is a script, or a transaction
 /// that has a script or watches a missing key.
 pub fn is_unresolved(command: &[u8]) -> bool {
-    let (_, command) = split_database(command);
-    matches!(command.first(), Some(&(code::EVAL | code::TRANSACTION)))
-        && Command::decode(command).is_ok_and(|it| has_script(&it) || has_marker(&it))
+    decode_unresolved(command).is_some()
+}
+
+fn decode_unresolved(command: &[u8]) -> Option<(u8, Command<'_>)> {
+    let (database, command) = split_database(command);
+    let (code::EVAL | code::TRANSACTION) = *command.first()? else { return None };
+    let command = Command::decode(command).ok().filter(|it| has_script(it) || has_marker(it))?;
+    Some((database, command))
 }
 
 /// A script that the leader has run.
@@ -366,9 +408,12 @@ impl Store {
         let mut space_left = space;
         let mut work = Duration::ZERO;
         let mut replacements = Vec::with_capacity(end);
-        for command in &commands[..end] {
+        for (position, command) in commands[..end].iter().enumerate() {
             if work >= Duration::from_nanos(TURN_WORK) {
                 break;
+            }
+            if position.is_multiple_of(PREPARED) {
+                self.prepare(&commands[position..end.min(position + PREPARED)]);
             }
             let settled = self.settle(command).map(BytesMut::freeze);
             let encoded = settled.as_deref().unwrap_or(command);
@@ -379,7 +424,10 @@ impl Store {
                 continue;
             };
 
-            let resolved = self.run_ahead((database, &script), space + command.len(), interpreter);
+            let later = &commands[position + 1..end];
+            let bytes_max = space + command.len();
+            let resolved =
+                self.run_ahead((database, &script), (position, later), bytes_max, interpreter);
             // The effects would fit into an empty entry, but not into the space that earlier
             // scripts left in this one. Leave the script unresolved, so that its sender resubmits
             // it.
@@ -399,6 +447,7 @@ impl Store {
             work += Duration::from_nanos(resolved.work);
         }
 
+        interpreter.end_batch();
         self.roll_back(savepoint);
         self.events = events;
         replacements
@@ -409,6 +458,7 @@ impl Store {
     fn run_ahead(
         &mut self,
         (database, command): (u8, &Command<'_>),
+        (position, later): (usize, &[&[u8]]),
         bytes_max: usize,
         interpreter: &mut dyn Interpreter,
     ) -> Resolved {
@@ -433,6 +483,8 @@ impl Store {
             longest_bytes: 0,
             credit: Duration::ZERO,
             store: self,
+            position,
+            later: if let Command::Eval(_) = command { later } else { &[] },
             before,
             work: 0,
             writes: PackedItems::default(),
@@ -442,7 +494,7 @@ impl Store {
             bytes_max,
             too_large,
         };
-        let mut reply = BytesMut::new();
+        let mut reply = BytesMut::with_capacity(USUAL_REPLY_BYTES);
         let ran = workspace.run(command, interpreter, &mut reply);
         let Workspace { work, delay, writes, hasher, too_large, .. } = workspace;
         let work =

@@ -110,6 +110,11 @@ impl OwnedArgs {
         self.bytes.len()
     }
 
+    /// The memory that the list has allocated, in bytes.
+    pub fn capacity(&self) -> usize {
+        self.bytes.capacity() + self.spans.capacity() * size_of::<Span>()
+    }
+
     /// Removes all arguments, and keeps the memory.
     pub fn clear(&mut self) {
         self.bytes.clear();
