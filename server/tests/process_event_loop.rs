@@ -71,14 +71,15 @@ fn replies_stay_in_order_while_connections_move_between_threads() {
         std::thread::scope(|scope| {
             for client in 0..16 {
                 let address = &address;
-                scope.spawn(move || count_and_ping(address, client));
+                scope.spawn(move || count_and_ping(address, client, || {}));
             }
         });
     }
 }
 
-/// Sends pipelines of two writes, some with another command between them.
-fn count_and_ping(address: &str, client: i64) {
+/// Sends pipelines of two writes, some with another command between them. Calls `after_round`
+/// after the replies to each.
+fn count_and_ping(address: &str, client: i64, mut after_round: impl FnMut()) {
     let mut stream = connect(address);
     for round in 0..100 {
         let pings = round % (7 + client) == 0;
@@ -91,6 +92,7 @@ fn count_and_ping(address: &str, client: i64) {
             assert_eq!(read_reply(&mut stream).unwrap(), Reply::Simple("PONG".into()));
         }
         assert_eq!(read_reply(&mut stream).unwrap(), Reply::Integer(2 * round + 2));
+        after_round();
     }
 }
 
@@ -109,9 +111,13 @@ fn slow_reader_delays_no_other_client_and_receives_everything_after_it_closed_it
     // More replies than the buffers of a socket hold.
     slow.get_mut().write_all(&b"GET key\r\n".repeat(READS)).unwrap();
     slow.get_ref().shutdown(Shutdown::Write).unwrap();
-    count_and_ping(&address, 0);
 
+    // The server disconnects a client that reads nothing for 30 s, and a busy machine can take that
+    // long for all rounds. So the reader takes a little after each, and a quarter in total.
     let mut replies = Vec::new();
+    count_and_ping(&address, 0, || {
+        slow.by_ref().take(64 << 10).read_to_end(&mut replies).unwrap();
+    });
     slow.read_to_end(&mut replies).unwrap();
     assert_eq!(replies.len(), READS * (VALUE_BYTES + "$1048576\r\n\r\n".len()));
 }
