@@ -125,7 +125,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
     fn put_reply(&mut self, protocol: Protocol, reply: &[u8]) {
         let start = self.out.len();
         let put_large = |out: &mut BytesMut, value: &[u8]| {
-            self.large_values.push(out.len(), self.source, value);
+            self.large_values.push(out.len(), self.source.slice_ref(value));
         };
         if !Writer::new(self.out, protocol).reply_with(reply, put_large) {
             self.large_values.truncate(start);

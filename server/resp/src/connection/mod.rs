@@ -51,6 +51,8 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 /// If a client has not read any replies for this long while we cannot buffer more of its requests,
 /// we assume that it is blocked writing to us.
 const STALL_TIME: Duration = Duration::from_secs(2);
+/// How long a client may take to receive large values before we copy them (see `large_values.rs`).
+const SHARING_TIME: Duration = Duration::from_millis(100);
 /// Maximum length of a request before `AUTH`.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 /// A connection yields its thread after local commands that took this long.
@@ -490,7 +492,11 @@ where
     async fn write_until(&mut self, input_bytes: usize) -> io::Result<()> {
         let unsent = self.io.unsent_bytes();
         let mut stalled = Duration::ZERO;
+        let mut shared_since = self.io.large_values.has_shared().then(Instant::now);
         loop {
+            if shared_since.take_if(|since| since.elapsed() >= SHARING_TIME).is_some() {
+                self.io.large_values.unshare();
+            }
             let held = self.held_bytes();
             self.account.hold(held);
             let wanted = self.io.next_read_bytes();
@@ -501,6 +507,7 @@ where
                 is_logged_in && self.io.input.len() > input_bytes.max(self.io.unsent_bytes());
 
             let stall_time = STALL_TIME.min(self.settings.write_timeout);
+            let is_polling = is_paused || shared_since.is_some();
             let read_bytes = if may_read && !should_execute { wanted } else { 0 };
             let progress = tokio::select! {
                 biased;
@@ -508,7 +515,7 @@ where
                 error = self.session.is_disconnected() => return Err(error),
                 error = self.account.is_evicted() => return Err(error),
                 () = std::future::ready(()), if should_execute => break,
-                () = async { sleep(POLL_INTERVAL).await }, if is_paused => continue,
+                () = async { sleep(POLL_INTERVAL).await }, if is_polling => continue,
                 () = async { sleep(stall_time).await } => None,
             };
             match progress {
@@ -534,6 +541,7 @@ where
             }
         }
 
+        self.io.large_values.unshare();
         let sent = unsent - self.io.unsent_bytes();
         self.session.statistics.output_bytes.fetch_add(sent as u64, Ordering::Relaxed);
         self.io.output.compact(BUSY_READ_BYTES);

@@ -103,8 +103,8 @@ async fn ranges_and_appends() {
     c.check("GET k", "$13\r\nHelloWorld\0\0!\r\n").await;
     c.check("SETRANGE k -1 x", "-ERR offset is out of range\r\n").await;
     c.check("SETRANGE absent 5 \"\"", ":0\r\n").await;
-    let long = "-ERR string exceeds maximum allowed size (an edit can grow a string to 8388608 bytes. \
-                Split it across several keys)\r\n";
+    let long = "-ERR string exceeds maximum allowed size (an edit can grow a string to 8388608 \
+                bytes. Split it across several keys)\r\n";
     c.check("SETRANGE k 999999999 x", long).await;
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The output buffer holds the encoded replies without these values. Each value remains a slice of
 //! the backend's replies, and a vectored write sends it at its place among the buffer's bytes.
+//!
+//! Such a slice keeps its whole allocation alive, which may include other connections' replies and
+//! is not counted as this connection's memory. Values that are not sent soon are therefore copied.
 
 use bytes::{Buf, Bytes};
 use std::collections::VecDeque;
@@ -9,8 +12,6 @@ use std::io::IoSlice;
 
 /// Shorter values are copied, which costs less than keeping their replies alive.
 pub(crate) const LARGE_BYTES: usize = 32 << 10;
-/// The backend cuts short replies from buffers of this size.
-const SOURCE_BYTES_MIN: usize = 256 << 10;
 
 #[derive(Debug)]
 struct Value {
@@ -18,10 +19,9 @@ struct Value {
     position: usize,
     /// The part that has not been sent yet.
     bytes: Bytes,
-    /// The address of the replies that contain it.
-    source: usize,
-    /// The memory that is freed once this value has been sent.
+    /// The length that it had when it was added or copied.
     held_bytes: usize,
+    is_shared: bool,
 }
 
 #[derive(Debug, Default)]
@@ -42,32 +42,38 @@ impl LargeValues {
         self.unsent_bytes
     }
 
-    /// The memory that the values keep alive, which includes the other replies around them.
     pub(crate) fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
-    /// Adds `value`, a part of `replies`, at this offset in the buffer.
-    pub(crate) fn push(&mut self, offset: usize, replies: &Bytes, value: &[u8]) {
-        let source = replies.as_ptr().addr();
-        let held_bytes = replies.len().max(SOURCE_BYTES_MIN);
-        if let Some(previous) = self.values.back_mut().filter(|it| it.source == source) {
-            self.held_bytes -= std::mem::take(&mut previous.held_bytes);
-        }
+    /// Adds a value at this offset in the buffer.
+    pub(crate) fn push(&mut self, offset: usize, bytes: Bytes) {
+        let (position, held_bytes) = (self.start + offset, bytes.len());
         self.held_bytes += held_bytes;
-        self.unsent_bytes += value.len();
-        let bytes = replies.slice_ref(value);
-        self.values.push_back(Value { position: self.start + offset, bytes, source, held_bytes });
+        self.unsent_bytes += held_bytes;
+        self.values.push_back(Value { position, bytes, held_bytes, is_shared: true });
+    }
+
+    /// Whether any value is still a slice of the backend's replies.
+    pub(crate) fn has_shared(&self) -> bool {
+        self.values.back().is_some_and(|value| value.is_shared)
+    }
+
+    /// Gives each value an allocation of its own.
+    pub(crate) fn unshare(&mut self) {
+        for value in self.values.iter_mut().rev().take_while(|value| value.is_shared) {
+            value.bytes = Bytes::copy_from_slice(&value.bytes);
+            value.is_shared = false;
+            self.held_bytes -= value.held_bytes - value.bytes.len();
+            value.held_bytes = value.bytes.len();
+        }
     }
 
     /// Drops the values that the buffer loses when it is truncated to `length`.
     pub(crate) fn truncate(&mut self, length: usize) {
         while let Some(value) = self.values.pop_back_if(|it| it.position >= self.start + length) {
             self.unsent_bytes -= value.bytes.len();
-            match self.values.back_mut().filter(|it| it.source == value.source) {
-                Some(previous) => previous.held_bytes = value.held_bytes,
-                None => self.held_bytes -= value.held_bytes,
-            }
+            self.held_bytes -= value.held_bytes;
         }
     }
 
@@ -109,8 +115,8 @@ mod tests {
 
     fn values_of(replies: &Bytes) -> LargeValues {
         let mut values = LargeValues::default();
-        values.push(1, replies, &replies[..3]);
-        values.push(3, replies, &replies[4..]);
+        values.push(1, replies.slice(..3));
+        values.push(3, replies.slice(4..));
         values
     }
 
@@ -131,12 +137,15 @@ mod tests {
     }
 
     #[test]
-    fn replies_count_once_while_any_value_holds_them() {
-        let mut values = values_of(&vec![0; 1 << 20].into());
-        assert_eq!(values.held_bytes(), 1 << 20);
-        values.truncate(2);
-        assert_eq!((values.held_bytes(), values.unsent_bytes()), (1 << 20, 3));
-        values.truncate(0);
-        assert_eq!((values.held_bytes(), values.unsent_bytes()), (0, 0));
+    fn unshared_values_release_the_replies() {
+        let replies = Bytes::from(b"one two".to_vec());
+        let mut values = values_of(&replies);
+        values.advance(2);
+        assert!(values.has_shared() && !replies.is_unique());
+        values.unshare();
+        assert!(!values.has_shared() && replies.is_unique());
+        assert_eq!((values.held_bytes(), values.unsent_bytes()), (5, 5));
+        values.truncate(1);
+        assert_eq!((values.held_bytes(), values.unsent_bytes()), (2, 2));
     }
 }
