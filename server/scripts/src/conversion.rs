@@ -109,8 +109,8 @@ pub(crate) fn to_lua(lua: &Lua, reply: &mut &[u8], is_resp3: bool) -> Result<Val
     }
 }
 
-/// Appends what a script replies if it returns the next command reply in RESP2. This equals `to_lua`
-/// followed by `to_reply`, but runs in the replica and needs no Lua state.
+/// Appends what a script replies if it returns the next command reply in RESP2. This equals
+/// `to_lua` followed by `to_reply`, but runs in the replica and needs no Lua state.
 pub(crate) fn as_returned(reply: &mut &[u8], out: &mut BytesMut) -> Option<()> {
     let token = Token::take(reply)?;
     let is_flat = matches!(token, Token::Pairs(_));

@@ -5,8 +5,8 @@
 //! serves both directions. A message that doesn't fit is sent in parts, and the receiver asks for
 //! each part in turn.
 //!
-//! While it has control, the worker can also post short messages, which need no answer. They pile up
-//! in a second buffer without waking the replica. It finds them at its next check at the latest,
+//! While it has control, the worker can also post short messages, which need no answer. They pile
+//! up in a second buffer without waking the replica. It finds them at its next check at the latest,
 //! and reads them all before the message that hands control back to it.
 //!
 //! A malicious script may have taken over the worker (see `confinement.rs`), so the replica doesn't
@@ -41,8 +41,8 @@ const POSTS_BYTES_MAX: usize = 64 << 10;
 
 /// A buffer that has grown beyond this is released.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
-/// How long to spin by default before sleeping. Most answers arrive within this time, which is faster than
-/// waking a process on another core.
+/// How long to spin by default before sleeping. Most answers arrive within this time, which is
+/// faster than waking a process on another core.
 pub(crate) const POLL_TIME: Duration = Duration::from_micros(50);
 /// How often the replica checks on the worker while waiting for it.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(10);

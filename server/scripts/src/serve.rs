@@ -22,8 +22,9 @@ use std::time::{Duration, Instant};
 const USUAL_BYTES: usize = 1 << 10;
 /// Maximum length of the arguments of the deferred commands, with their framing.
 const DEFERRED_BYTES_MAX: usize = 8 << 10;
-/// Once this long has passed since `RUN` or `NEXT`, the worker starts no script before its turn. The
-/// batch may have used up its time, and the replica would then have to wait for a wasted script.
+/// Once this long has passed since `RUN` or `NEXT`, the worker starts no script before its turn.
+/// The batch may have used up its time, and the replica would then have to wait for a wasted
+/// script.
 const AHEAD_TIME_MAX: Duration = Duration::from_millis(1);
 /// How long to spin after an outcome. Unless the next request follows at once, the batch is being
 /// replicated, and that may need this core.

@@ -25,8 +25,9 @@ const NO_STATEMENT_AFTER: [&str; 12] = [
     "while",
 ];
 
-/// Marks all statements of the form `name("…", …)` or `name.name("…", …)`. Also marks the script's returns of
-/// such a call. Returns `None` if there are none, or if the source uses syntax that we don't handle.
+/// Marks all statements of the form `name("…", …)` or `name.name("…", …)`. Also marks the script's
+/// returns of such a call. Returns `None` if there are none, or if the source uses syntax that we
+/// don't handle.
 pub(crate) fn mark_calls(source: &[u8]) -> Option<Vec<u8>> {
     let tokens = tokenize(source)?;
     let mut insertions: Vec<(usize, &[u8])> = Vec::new();

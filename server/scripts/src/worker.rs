@@ -5,7 +5,8 @@
 //! minutes. The replica kills the process when a script runs out of time, and the kernel limits its
 //! memory. A crash only fails the script that was running.
 //!
-//! This is the replica's side. See `protocol.rs` for the messages, and `serve.rs` for the other side.
+//! This is the replica's side. See `protocol.rs` for the messages, and `serve.rs` for the other
+//! side.
 
 use crate::conversion::as_returned;
 use crate::interpreter::SYNTAX_ERROR;
