@@ -268,6 +268,19 @@ impl Effects {
         let events = scope.with_emitted(decode_events).unwrap_or_default();
         (result, Self { events, sessions: scope.take_requests() })
     }
+
+    /// Returns what `call` does within a replica's call, where it still takes effect. The simulator
+    /// compares that between replicas.
+    #[doc(hidden)]
+    pub fn observe<R>(call: impl FnOnce() -> R) -> (R, Self) {
+        let (bytes, requests) = BUFFERS.with_borrow(|it| (it.emitted.len(), it.requests.len()));
+        let result = call();
+        let effects = BUFFERS.with_borrow(|it| Self {
+            events: decode_events(&it.emitted[bytes..]),
+            sessions: it.requests[requests..].to_vec(),
+        });
+        (result, effects)
+    }
 }
 
 /// Copies the events out of what [`Scope::with_emitted`] passes.
