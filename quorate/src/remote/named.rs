@@ -75,6 +75,8 @@ struct NamedSession {
     ttl: Nanos,
     terms: Terms,
     phase: Phase,
+    /// A slot by which it was open.
+    opened_at: Slot,
     pipeline: Pipeline,
     /// The commands about the session that are in flight, by message ID.
     controls: Vec<u64>,
@@ -154,6 +156,7 @@ impl NamedSessions {
                     ttl,
                     terms,
                     phase: Phase::Probing,
+                    opened_at: Slot::ZERO,
                     pipeline: Pipeline::new(true),
                     controls: Vec::new(),
                     control_at: now,
@@ -423,7 +426,7 @@ impl NamedSession {
             }
             (Phase::Probing, Ok((slot, _))) => self.phase = Phase::Opening(slot),
             (Phase::Opening(_), Ok((slot, GroupOutcome::Applied(mut id)))) => {
-                self.phase = Phase::Open;
+                (self.phase, self.opened_at) = (Phase::Open, slot);
                 if let Some((opener, _)) = self.opener.take() {
                     let id = id.try_get_u64_le().map_err(|_| Failure::Unknown(Reason::Malformed));
                     opener.send(id.map(|id| (id, slot)));
@@ -431,6 +434,8 @@ impl NamedSession {
             }
             (_, Ok((_, GroupOutcome::Ended(why)))) => return Finding::Closed(Some(why)),
             (Phase::Opening(_), Ok(_)) | (_, Ok((_, GroupOutcome::Applied(_)))) => {}
+            // A replica that is behind has answered when it applied our probe.
+            (_, Ok((slot, _))) if slot <= self.opened_at => self.control_at = now,
             (_, Ok(_)) => return Finding::Closed(None),
         }
         Finding::Nothing

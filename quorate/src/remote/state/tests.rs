@@ -389,3 +389,18 @@ fn named_session_leaves_a_silent_replica_in_time() {
     assert_eq!(tested.at(1_000).group().session, CONTROL_SESSION);
     assert_eq!(tested.at(2_000).try_send(), Err(Disconnect::Next(Reason::TimedOut)));
 }
+
+// Rule S21.
+#[test]
+fn lagging_replica_ends_no_session() {
+    let mut tested = Tested::new();
+    let session = tested.session();
+    tested.lose_connection();
+    assert_eq!(tested.send().len(), 1);
+    tested.answer(Ok((Slot(2), GroupOutcome::NoSession)));
+
+    let reply = session.propose(b"a");
+    assert_eq!(tested.send().len(), 2, "the renewal again, and the command");
+    tested.answer(applied(&["done"]));
+    assert_eq!(reply.wait().unwrap(), "done");
+}
