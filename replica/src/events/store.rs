@@ -204,6 +204,8 @@ impl Index {
             (_, Some(era)) if self.retained.knows(after) => era,
             (Condition::Verified, _) => return Ok(None),
             (Condition::CaughtUp, Some(_)) => return Err(Reason::ForeignPosition),
+            // The position may come from a replica that has already applied the upgrade.
+            (Condition::CaughtUp, None) if after.era != 0 => return Ok(None),
             (Condition::CaughtUp, None) => return Err(Reason::ProtocolTooOld),
         };
         self.retained.check(topic, after)?;

@@ -111,6 +111,19 @@ fn unverified_replay_serves_nothing() {
     assert_eq!(drain(&mut reader), ["x"]);
 }
 
+// Rule F4.
+#[test]
+fn feed_waits_for_a_replica_behind_the_upgrade() {
+    let (ahead, behind) = (store(1 << 20), EventStore::new(1 << 20));
+    behind.set_condition(Condition::CaughtUp);
+    emit(&ahead, 1, &[("a", "first"), ("a", "second")]);
+    let first = feed(&ahead, "a", Position::START).try_next().unwrap().unwrap();
+    let mut resumed = feed(&behind, "a", first.position);
+    assert_eq!(resumed.try_next(), Ok(None));
+    behind.restore(ahead.retained());
+    assert_eq!(drain(&mut resumed), ["second"]);
+}
+
 #[test]
 fn retained_events_round_trip() {
     let (before, after) = (store(4_000), store(4_000));
