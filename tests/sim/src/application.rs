@@ -24,6 +24,16 @@ pub trait Application: Send + Sync {
         show_bytes
     }
 
+    /// The names of the sessions through which clients send most of its commands.
+    fn session_names(&self) -> &[String] {
+        &[]
+    }
+
+    /// The topics that have subscribers.
+    fn topics(&self) -> &[String] {
+        &[]
+    }
+
     /// Applies a command to `machine`. Override it to add assertions: a panic fails the run.
     fn apply(
         &self,

@@ -26,7 +26,7 @@ use std::task::{Context, Poll, Waker};
 /// Unknown outcomes per key after which clients switch to another key.
 const UNKNOWN_MAX: u32 = 5;
 /// Key used in the liveness phase.
-const FRESH_KEY: u8 = 250;
+pub(crate) const FRESH_KEY: u8 = 250;
 /// The liveness key in a cluster that has replaced another. Its history starts without a value.
 const SUCCESSOR_KEY: u8 = 254;
 
@@ -34,6 +34,8 @@ const SUCCESSOR_KEY: u8 = 254;
 const APPLICATION_QUERIES_CHANCE: Probability = percent(25);
 /// Share of the application's commands among the other commands.
 const APPLICATION_COMMANDS_CHANCE: Probability = percent(80);
+/// The same outside named sessions, if the application has any.
+const OUTSIDE_SESSIONS_CHANCE: Probability = percent(5);
 
 /// A client of one replica.
 #[derive(Debug)]
@@ -416,9 +418,28 @@ impl Clients {
     }
 
     pub(crate) fn draw(&mut self, shape: &Shape, random: &mut Random, parts: u64) -> Command {
+        let has_sessions =
+            self.application.as_ref().is_some_and(|it| !it.session_names().is_empty());
+        let share =
+            if has_sessions { OUTSIDE_SESSIONS_CHANCE } else { APPLICATION_COMMANDS_CHANCE };
+        self.draw_with(share, shape, random, parts)
+    }
+
+    pub(crate) fn draw_in_session(&mut self, shape: &Shape, random: &mut Random) -> Command {
+        self.draw_with(APPLICATION_COMMANDS_CHANCE, shape, random, 1)
+    }
+
+    /// Draws a command, which is the application's with the probability `share`.
+    fn draw_with(
+        &mut self,
+        share: Probability,
+        shape: &Shape,
+        random: &mut Random,
+        parts: u64,
+    ) -> Command {
         let number = self.next_number();
         if let Some(requests) = &self.application_requests
-            && random.chance(APPLICATION_COMMANDS_CHANCE)
+            && random.chance(share)
         {
             let command = requests.command(random.word());
             if command.len() + 32 < shape.command_bytes_max / parts as usize {
@@ -545,7 +566,13 @@ impl Clients {
             (Ok(replies), Request::Writes(mut commands)) => {
                 // Rule S7: commands that come after the reply budget is used up must never take
                 // effect.
-                if self.reply_budget.is_some_and(|budget| replies.len() >= budget) {
+                let events = commands.iter().filter_map(|Command { number, .. }| {
+                    Some(ledger.journal.spent_by(*ledger.applied.get(number)?, *number))
+                });
+                if self
+                    .reply_budget
+                    .is_some_and(|budget| replies.len() + events.sum::<usize>() >= budget)
+                {
                     let skipped = commands.split_off(count_items(&replies).min(commands.len()));
                     self.rejected.extend(skipped.iter().map(|command| command.number));
                 }

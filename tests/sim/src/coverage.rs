@@ -157,6 +157,17 @@ scenarios! {
     LeaseReadAtMaxDrift: "a leader serves a lease read at the maximum allowed clock drift",
     ElectionDuringLease: "a new leader is elected while the old one may still hold a lease",
     SessionClosedInFlight: "a session is closed with commands in flight",
+    ReadAtLeast: "a remote client reads at a slot that its replica may not have yet",
+    SilentLeader: "a client's leader falls silent, and another replica knows its successor",
+    SessionFenced: "a named session is opened while another of its name is open",
+    ClientDies: "the client of a named session dies, and the session must expire",
+    OutageDuringSession: "an outage lasts longer than a named session's time to live",
+    KeptSession: "the state machine keeps a session, which then expires",
+    SubscriberResumes: "a subscriber resumes from its stored position, perhaps on another replica",
+    SubscriberFallsBehind: "a subscriber stalls until its next event is no longer retained",
+    EventsUndone: "a recovery or a restore loses events that a subscriber has received"
+        => "disaster runs (`--disasters`)",
+    ProtocolUpgrade: "a cluster without named sessions and events is upgraded while in use",
     InvalidRequest: "requests that are malformed or too large",
     EndlessRetries: "a client retries forever"
         => "tests of client timeouts in quorate/tests",

@@ -32,6 +32,8 @@ pub(crate) enum WorldEvent {
     CheckReturn(usize),
     /// A remote client acts: by its timer, or because bytes arrive.
     Remote { index: usize, is_tick: bool },
+    /// The subscribers in the replicas' processes act.
+    Subscribers,
     /// The operator begins or continues a backup.
     Backup,
     /// The operator acts.

@@ -195,7 +195,7 @@ impl Focus {
     pub(crate) fn quieten(shape: &mut Shape) {
         shape.nodes = shape.initial_members.max(3);
         shape.initial_members = shape.nodes;
-        (shape.members, shape.sessions) = (None, None);
+        (shape.members, shape.sessions, shape.named) = (None, None, None);
         shape.rates = vec![1_000_000; shape.nodes];
         shape.skews_ms = vec![0; shape.nodes];
         // The partition ends with the safety phase, after up to a minute.

@@ -29,6 +29,7 @@
 //!   chosen by the configuration that is responsible for it (`members.rs`), and the core then
 //!   includes a quorum of every configuration that may still decide a slot.
 //! - 30 % of the runs have remote clients, which use the library's real client code (`remote.rs`).
+//!   Two thirds of those have named sessions and subscribers (`journal.rs`, `subscriber.rs`).
 //! - [`run_application`] runs an application's state machine alongside the simulator's own
 //!   (`application.rs`). A tenth of the runs do this with the simulator's [`Store`], if it has one.
 //! - In a fifth of the runs, some state machine tasks span several turns, as they do when the
@@ -55,6 +56,7 @@ mod clients;
 mod cluster;
 mod coverage;
 mod disaster;
+mod effects;
 mod elections;
 mod event;
 mod expiry;
@@ -63,6 +65,7 @@ mod focus;
 mod front_end;
 mod healing;
 mod init;
+mod journal;
 mod limits;
 mod machine;
 mod maintenance;
@@ -86,6 +89,7 @@ mod shards;
 mod shrink;
 mod spy;
 mod storage_faults;
+mod subscriber;
 mod successor;
 mod tasks;
 mod trace;

@@ -4,14 +4,18 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate_consensus::Slot;
+use quorate_consensus::session::{Ended, SessionInfo};
 use quorate_linearizability::{KvInput, KvOutput};
-use quorate_replica::{AnyStateMachine, AnyView, CheckpointView, Context, StateMachine};
+use quorate_replica::{AnyStateMachine, AnyView, CheckpointView, Context, Effects, StateMachine};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use crate::application::{Effect, Instance};
+use crate::clients::FRESH_KEY;
+use crate::effects::Effector;
+use crate::journal::{Journal, Method};
 
 /// Operation of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -168,6 +172,7 @@ pub(crate) struct Ledger {
     application_versions: BTreeMap<u64, u32>,
     /// By slot and index: what the commands of the application did.
     pub(crate) effects: BTreeMap<(u64, usize), Effect>,
+    pub(crate) journal: Journal,
     /// Slot of each applied command.
     pub(crate) applied: BTreeMap<u32, u64>,
     /// Replicated time when each command was applied.
@@ -185,7 +190,7 @@ pub(crate) struct Ledger {
     /// The process run whose state the next command corrupts.
     pub(crate) corrupts: Option<u64>,
     /// The last slot that the cluster has inherited from another one, or 0.
-    inherited: u64,
+    pub(crate) inherited: u64,
     /// Whether a state machine has entered this cluster (rule N9).
     is_entered: bool,
 }
@@ -199,6 +204,7 @@ impl Ledger {
             application_versions: self.application_versions.clone(),
             effects: self.effects.clone(),
             applied: self.applied.clone(),
+            journal: self.journal.inherited_through(kept),
             time_ms: self.time_ms,
             inherited: kept,
             ..Self::default()
@@ -268,6 +274,7 @@ pub(crate) struct SimMachine {
     index: usize,
     pub(crate) ledger: Arc<Mutex<Ledger>>,
     application: Option<Instance>,
+    effector: Effector,
 }
 
 impl SimMachine {
@@ -277,12 +284,35 @@ impl SimMachine {
         ledger: Arc<Mutex<Ledger>>,
         application: Option<Instance>,
     ) -> Self {
-        let state = State::new();
-        Self { epoch, release: 1, state, seen: Vec::new(), slot: 0, index: 0, ledger, application }
+        let (state, seen, effector) = Default::default();
+        Self { epoch, release: 1, state, seen, slot: 0, index: 0, ledger, application, effector }
+    }
+
+    /// Sets whether it emits events and keeps sessions.
+    pub(crate) fn with_effects(mut self, is_active: bool) -> Self {
+        self.effector.is_active = is_active;
+        self
     }
 
     pub(crate) fn with_release(self, release: u32) -> Self {
         Self { release, ..self }
+    }
+
+    /// Passes a call other than `apply` on to the application, and enters it into the journal.
+    fn pass_on(
+        &mut self,
+        context: &Context,
+        method: Method,
+        name: std::fmt::Arguments<'_>,
+        call: impl FnOnce(&mut dyn StateMachine, &Context) -> io::Result<()>,
+    ) {
+        let mut effects = Effects::default();
+        if let Some(application) = &mut self.application {
+            let context = application.context(context);
+            let change = || application.change(name, &self.ledger, |it| call(it, &context));
+            effects = Effects::observe(change).1;
+        }
+        self.effector.finish(context, (method, effects), false, &mut self.ledger.lock());
     }
 
     /// Rule V5. A panic would only take this replica out of service, which the run may not notice.
@@ -414,12 +444,17 @@ impl StateMachine for SimMachine {
         self.record(context.slot.0, &command);
         self.ledger.lock().applied_at_ms.insert(command.number, context.time_ms);
 
+        let mut ledger = self.ledger.lock();
+        let mut effects = Effects::default();
         if let (Some(application), Action::Application(bytes)) =
             (&mut self.application, &command.action)
         {
             let at = (self.slot, self.index);
-            application.apply(context, at, bytes, reply, &mut self.ledger.lock());
+            let apply = || application.apply(context, at, bytes, reply, &mut ledger);
+            effects = Effects::observe(apply).1;
         }
+        let method = Method::Apply { number: command.number, session: context.session() };
+        self.effector.finish(context, (method, effects), command.key < FRESH_KEY, &mut ledger);
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
@@ -439,11 +474,8 @@ impl StateMachine for SimMachine {
     }
 
     fn advance(&mut self, context: &Context) -> io::Result<()> {
-        if let Some(application) = &mut self.application {
-            let name = format_args!("`advance` to {} ms", context.time_ms);
-            let context = application.context(context);
-            application.change(name, &self.ledger, |machine| machine.advance(&context));
-        }
+        let name = format_args!("`advance` to {} ms", context.time_ms);
+        self.pass_on(context, Method::Advance, name, |machine, at| machine.advance(at));
         let has_expired =
             self.lock_deadline_ms().is_some_and(|deadline| deadline <= context.time_ms);
         let mut ledger = self.ledger.lock();
@@ -461,6 +493,7 @@ impl StateMachine for SimMachine {
             let name = format_args!("`set_time_back` by {by_ms} ms");
             application.change(name, &self.ledger, |machine| machine.set_time_back(by_ms));
         }
+        self.effector.on_time_set_back(by_ms);
         if let Some(deadline_ms) = self.lock_deadline_ms() {
             self.state.insert(LOCK_KEY, (deadline_ms - by_ms).to_le_bytes().to_vec());
         }
@@ -468,21 +501,29 @@ impl StateMachine for SimMachine {
     }
 
     fn end_batch(&mut self, context: &Context) -> io::Result<()> {
-        if let Some(application) = &mut self.application {
-            let name = format_args!("`end_batch` of slot {}", context.slot);
-            let context = application.context(context);
-            application.change(name, &self.ledger, |machine| machine.end_batch(&context));
-        }
+        let name = format_args!("`end_batch` of slot {}", context.slot);
+        self.pass_on(context, Method::EndBatch, name, |machine, at| machine.end_batch(at));
+        Ok(())
+    }
+
+    fn session_opened(&mut self, context: &Context, session: &SessionInfo) -> io::Result<()> {
+        let name = format_args!("slot {}, `session_opened` of {:?}", context.slot, session.name());
+        let method = Method::Opened(session.clone());
+        self.pass_on(context, method, name, |machine, at| machine.session_opened(at, session));
+        Ok(())
+    }
+
+    fn session_ended(&mut self, context: &Context, it: &SessionInfo, why: Ended) -> io::Result<()> {
+        let name = format_args!("slot {}, `session_ended` of {:?}", context.slot, it.name());
+        let method = Method::Ended(it.clone(), why);
+        self.pass_on(context, method, name, |machine, at| machine.session_ended(at, it, why));
         Ok(())
     }
 
     /// Checks that the state includes all that `recover` or `restore` has promised to keep.
     fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
-        if let Some(application) = &mut self.application {
-            let name = format_args!("`enter_new_cluster`");
-            let context = application.context(context);
-            application.change(name, &self.ledger, |machine| machine.enter_new_cluster(&context));
-        }
+        let name = format_args!("`enter_new_cluster`");
+        self.pass_on(context, Method::EnterNewCluster, name, |it, at| it.enter_new_cluster(at));
         let state = &self.state;
         let mut ledger = self.ledger.lock();
         ledger.is_entered = true;
@@ -535,6 +576,7 @@ impl StateMachine for SimMachine {
             let what = format!("V4: a checkpoint of version {written} is restored as {version}");
             self.ledger.lock().fail(what);
         }
+        self.effector.on_restored();
         self.take_image(own).ok_or(io::ErrorKind::InvalidData)?;
         if let Some(application) = &mut self.application {
             application.restore(self.slot, of_application, &self.ledger);

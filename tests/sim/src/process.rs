@@ -325,6 +325,8 @@ pub(crate) fn options(
     options.checkpoints_kept = shape.checkpoints_kept;
     options.log_tail_bytes = shape.log_tail_bytes;
 
+    options.event_bytes_max = shape.named.as_ref().map(|named| named.event_bytes_max);
+
     options.internal.hang_timeout = Some(Duration::from_nanos(hang_timeout(shape)));
     options.internal.skips_staggering = !shape.has_maintenance;
 

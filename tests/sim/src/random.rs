@@ -72,6 +72,8 @@ pub(crate) enum Stream {
     IsUnequal,
     CampaignDelay,
     HasMaintenance,
+    Named,
+    Subscribers,
     Healing,
     ReadFirst,
     ClockJump,
@@ -108,6 +110,8 @@ impl Stream {
             Self::NicResets => 43,
             Self::InitRequests => 47,
             Self::Rollout => 48,
+            Self::Named => 53,
+            Self::Subscribers => 54,
             Self::ReplyBudget => 7_007,
             Self::HasUpgrades => 8_114,
             // These numbers were chosen so that the regression seeds that predate a feature do not

@@ -1,27 +1,29 @@
 //! Simulates remote clients, with the library's real [`ClientState`] at one end of a simulated
 //! connection and its [`Calls`] at the other.
 //!
-//! Connections delay bytes, split them at arbitrary points, stall and break. Data that a client
-//! wrote to an abandoned connection may still arrive much later. A client may sleep until its
-//! session expires, or have its session closed while in use. The first commands of a session may be
-//! delivered again after the session has ended.
+//! A client may sleep until its sessions expire. In some runs it also has named sessions and
+//! subscribers, and its process dies and restarts.
+
+mod connection;
+mod holder;
 
 use crate::coverage::Scenario;
-use crate::machine::{Action, Command};
-use crate::random::Random;
+use crate::journal::Expected;
+use crate::machine::{Action, Command, decode_answer};
+use crate::random::{Random, Stream};
 use crate::run::await_condition;
-use crate::shape::{MS, SessionsShape};
+use crate::shape::{MS, SessionsShape, Shape};
+use crate::subscriber::{Facts, LocalSubscriber, Subscriber};
 use crate::world::{World, WorldEvent};
-use bytes::{Bytes, BytesMut};
-use quorate::client_protocol::{
-    Calls, ClientMessage, ClientState, Disconnect, ReplicaMessage, take_client_message,
-};
-use quorate::{Client, ClientOptions};
-use quorate_consensus::batch::{CONTROL_SESSION, SessionCommand, take_group};
+use bytes::Bytes;
+use connection::Connection;
+use holder::Holder;
+use quorate::client::Prefer;
+use quorate::client_protocol::ClientState;
+use quorate::{Client, ClientOptions, Session};
 use quorate_consensus::{Nanos, Slot};
-use quorate_replica::PortRequests;
-use quorate_replica::{Consistency, Failure, GroupOutcome, Handle, Pending, Reason};
-use std::collections::VecDeque;
+use quorate_replica::{Consistency, Failure, PendingWithSlot, Reason};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -31,42 +33,17 @@ const TICK: u64 = 10 * MS;
 /// Maximum number of requests that a client has in flight.
 const IN_FLIGHT_MAX: usize = 4;
 
-/// One direction of a connection: pieces, each with the time of its arrival.
-#[derive(Default)]
-struct Pipe {
-    pieces: VecDeque<(u64, Bytes)>,
-    arrived: BytesMut,
-}
-
-impl Pipe {
-    /// Returns whether further bytes have arrived.
-    fn advance(&mut self, now: u64) -> bool {
-        let before = self.arrived.len();
-        while let Some((_, piece)) = self.pieces.pop_front_if(|(at, _)| *at <= now) {
-            self.arrived.extend_from_slice(&piece);
-        }
-        self.arrived.len() > before
-    }
-}
-
-struct Connection {
-    node: usize,
-    /// The process that has accepted it.
-    epoch: u64,
-    requests: Pipe,
-    replies: Pipe,
-    calls: Calls,
-    copies: Vec<Pending<(Slot, GroupOutcome)>>,
-}
-
 enum Asked {
     Write(Command),
-    Read(u8),
+    /// A linearizable read, or one that must reflect a slot.
+    Read(u8, Option<Slot>),
 }
 
 struct InFlight {
     asked: Asked,
-    pending: Pending,
+    /// The ID of its named session.
+    session: Option<u64>,
+    pending: PendingWithSlot,
     call: u64,
     /// By the clock of the client.
     deadline: Nanos,
@@ -78,6 +55,17 @@ struct InFlight {
 pub(crate) struct Remote {
     state: ClientState,
     client: Client,
+    options: ClientOptions,
+    principal: Option<String>,
+    /// Whether it knows the addresses of all replicas.
+    knows_all: bool,
+    /// Whether it does nothing but hold a named session, over connections without faults. It may
+    /// lose the session only if a running replica has failed it.
+    is_steady: bool,
+    holder: Holder,
+    subscribers: Vec<Subscriber>,
+    /// By the ID of a named session: its first command that has failed.
+    failed: BTreeMap<u64, u32>,
     random: Random,
     connection: Option<Connection>,
     /// Connections that it has left. The replica may still read from them.
@@ -86,10 +74,10 @@ pub(crate) struct Remote {
     idle_until: u64,
     next_request_at: u64,
     in_flight: Vec<InFlight>,
-    /// The numbers of its commands, in the order in which it has proposed them.
-    proposed: Vec<u32>,
-    /// The command that opened its session, and the first group after it.
-    beginning: Vec<Bytes>,
+    /// For each of its processes: the numbers of the commands outside named sessions, in order.
+    proposed: Vec<Vec<u32>>,
+    /// Its unnamed session, with the command that opened it and the first group after that.
+    beginning: (u64, Vec<Bytes>),
     /// The furthest that a replica's time was ahead of this client's clock, in milliseconds.
     lead_ms: i64,
     /// Whether its session was closed with a request in flight.
@@ -97,29 +85,70 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    pub(crate) fn new(nodes: usize, shape: &SessionsShape, mut random: Random) -> Self {
-        let mut options = ClientOptions::new((0..nodes).map(|node| node.to_string()));
+    /// The client with this `index`. One beyond [`SessionsShape::clients`] is the steady one.
+    fn new(index: usize, run: &Shape, shape: &SessionsShape, mut random: Random) -> Self {
+        let is_steady = index == shape.clients;
+        let mut options = ClientOptions::new(all_addresses(run.nodes));
+        let knows_all = is_steady || random.percent(70);
+        if !knows_all {
+            options.addresses = vec![random.below(run.initial_members as u64).to_string()];
+            options.prefer = Prefer::Given;
+        }
+        let named = run.named.iter().filter(|_| !is_steady).flat_map(|named| [named; 2]);
+        let subscribers = named.filter_map(|it| Subscriber::draw(it, true, &mut random)).collect();
         options.session_idle = Duration::from_millis(shape.idle_ms);
         options.response_timeout = Duration::from_nanos(shape.response_timeout);
         let (state, client) = ClientState::with_client(&options, random.word());
         Self {
             state,
             client,
+            options,
+            principal: (index != 1).then(|| format!("client {index}")),
+            knows_all,
+            is_steady,
+            holder: Holder::default(),
+            subscribers,
+            failed: BTreeMap::new(),
             random,
             connection: None,
             abandoned: Vec::new(),
             idle_until: 0,
             next_request_at: 0,
             in_flight: Vec::new(),
-            proposed: Vec::new(),
-            beginning: Vec::new(),
+            proposed: vec![Vec::new()],
+            beginning: (0, Vec::new()),
             lead_ms: i64::MIN,
             is_cut: false,
         }
     }
 }
 
+fn all_addresses(nodes: usize) -> Vec<String> {
+    (0..nodes).map(|node| node.to_string()).collect()
+}
+
 impl World {
+    /// Creates the remote clients and the subscribers that the shape calls for.
+    pub(crate) fn start_remote_clients(&mut self) {
+        let Some(sessions) = &self.shape.sessions else { return };
+        let random = &mut Random::split(self.seed, Stream::RemoteClients);
+        let has_steady_client = self.shape.named.as_ref().is_some_and(|it| it.has_steady_client);
+        for index in 0..sessions.clients + usize::from(has_steady_client) {
+            let remote = Remote::new(index, &self.shape, sessions, Random::new(random.word()));
+            self.remotes.push(Some(remote));
+            self.queue
+                .schedule(random.below(300 * MS), WorldEvent::Remote { index, is_tick: true });
+        }
+
+        let Some(named) = &self.shape.named else { return };
+        let (ttl_ms, begins_old) = (named.ttl_ms, named.old_protocol.is_some());
+        self.ledger.lock().journal.expected =
+            Expected { ttl_ms, begins_old, ..Expected::default() };
+        let random = &mut Random::split(self.seed, Stream::Subscribers);
+        self.subscribers = (0..4).filter_map(|_| LocalSubscriber::draw(named, random)).collect();
+        self.queue.schedule(0, WorldEvent::Subscribers);
+    }
+
     /// The clients' clock. It runs no faster than any replica's clock, as rule S15 assumes.
     fn client_clock(&self) -> Nanos {
         let rate = self.shape.rates.iter().copied().min().unwrap_or(1_000_000);
@@ -134,13 +163,20 @@ impl World {
             return;
         };
         // The faults of its connections end with the safety phase.
-        let shape = if self.clients.is_stopped { shape.without_faults() } else { shape };
+        let is_calm = self.clients.is_stopped || remote.is_steady;
+        let shape = if is_calm { shape.without_faults() } else { shape };
+        if self.clients.is_stopped && !remote.knows_all {
+            // Its only address may never answer, so its operator adds the others.
+            remote.options.addresses = all_addresses(self.shape.nodes);
+            self.restart_remote(&mut remote);
+        }
 
         self.serve_connections(index, &mut remote, &shape);
         if self.now >= remote.idle_until {
             if is_tick {
                 remote.state.on_time(self.client_clock());
                 self.send_requests(&mut remote, &shape);
+                self.use_sessions_and_feeds(index, &mut remote);
             }
             self.exchange_bytes(index, &mut remote, &shape);
             self.take_outcomes(&mut remote);
@@ -157,14 +193,48 @@ impl World {
     pub(crate) fn poll_remotes(&mut self, node: usize) {
         for index in 0..self.remotes.len() {
             let connection = self.remotes[index].as_ref().and_then(|it| it.connection.as_ref());
-            if connection.is_some_and(|it| it.node == node && !it.calls.is_empty()) {
+            if connection.is_some_and(|it| it.waits_for(node)) {
                 self.step_remote(index, false);
             }
         }
     }
 
+    fn use_sessions_and_feeds(&mut self, index: usize, remote: &mut Remote) {
+        let Some(shape) = self.shape.named.clone() else { return };
+        if self.step_holder(remote, &shape) {
+            self.log(|| format!("the process of remote client {index} dies"));
+            self.restart_remote(remote);
+            remote.holder.pause(self.now + remote.random.below(2 * shape.ttl_ms * MS));
+        }
+
+        let ledger = self.ledger.lock();
+        let facts = Facts { ledger: &ledger, shape: &shape, former: None };
+        let checked = remote.subscribers.iter_mut().try_for_each(|subscriber| {
+            subscriber
+                .resume(&mut self.coverage, |topic, at| remote.client.subscribe_to(topic, at));
+            subscriber.read(self.now, !self.clients.is_stopped, &facts, &mut self.coverage)
+        });
+        drop(ledger);
+        if let Err(what) = checked {
+            self.fail(what);
+        }
+        remote.state.take_requests(self.client_clock());
+    }
+
+    /// Replaces the client's process. Only the positions of its subscribers survive.
+    fn restart_remote(&mut self, remote: &mut Remote) {
+        self.end_process(remote);
+        remote.abandoned.extend(remote.connection.take());
+        remote.holder.forget();
+        remote.subscribers.iter_mut().for_each(Subscriber::unsubscribe);
+        remote.knows_all = remote.options.addresses.len() == self.shape.nodes;
+        (remote.state, remote.client) =
+            ClientState::with_client(&remote.options, remote.random.word());
+    }
+
     fn send_requests(&mut self, remote: &mut Remote, shape: &SessionsShape) {
         if self.clients.is_stopped
+            || remote.is_steady
             || self.clients.requests >= self.shape.requests_max
             || self.now < remote.next_request_at
         {
@@ -178,219 +248,86 @@ impl World {
                 self.now + random.between(shape.idle_ms, 2 * shape.idle_ms).min(4_000) * MS;
         }
 
-        let count = random.pick(&[1, 1, 2, 3]).min(IN_FLIGHT_MAX - remote.in_flight.len());
-        for _ in 0..count {
+        let room = IN_FLIGHT_MAX.saturating_sub(remote.in_flight.len());
+        for _ in 0..random.pick(&[1, 1, 2, 3]).min(room) {
             let random = &mut remote.random;
-            let timeout = random.pick(&[30 * MS, self.shape.request_timeout, 10_000 * MS]);
-            let asked = if random.chance(self.shape.read_chance.halved()) {
-                Asked::Read(self.clients.draw_key(&self.shape, random))
-            } else {
+            let mut timeout = random.pick(&[30 * MS, self.shape.request_timeout, 10_000 * MS]);
+            let asked = if !random.chance(self.shape.read_chance.halved()) {
                 Asked::Write(self.clients.draw(&self.shape, random, 1))
+            } else if random.percent(60) {
+                Asked::Read(self.clients.draw_key(&self.shape, random), None)
+            } else {
+                // The slot may never come.
+                timeout = timeout.min(self.shape.request_timeout);
+                let slot = Slot(self.checks.committed + random.pick(&[0, 0, 1, 5]));
+                self.coverage.inject(Scenario::ReadAtLeast);
+                Asked::Read(self.clients.draw_key(&self.shape, random), Some(slot))
             };
-            self.submit(remote, asked, timeout);
+            self.clients.requests += 1;
+            self.submit(remote, asked, None, timeout);
         }
     }
 
-    fn submit(&mut self, remote: &mut Remote, asked: Asked, timeout: u64) {
+    fn submit(
+        &mut self,
+        remote: &mut Remote,
+        asked: Asked,
+        session: Option<&Session>,
+        timeout: u64,
+    ) {
         let deadline = self.client_clock() + Nanos(timeout.next_multiple_of(MS));
-        let client = remote.client.with_timeout(Duration::from_nanos(timeout));
-        let pending = match &asked {
-            Asked::Write(command) => {
-                remote.proposed.push(command.number);
-                self.log(|| {
-                    format!("a remote client sends #{} until {deadline:?}", command.number)
-                });
+        let timeout = Duration::from_nanos(timeout);
+        let client = remote.client.with_timeout(timeout);
+        let id = session.map(Session::id);
+        if let Asked::Write(Command { number, .. }) = asked {
+            self.log(|| format!("a remote client sends #{number} in {id:?} until {deadline:?}"));
+        }
+        let pending = match (&asked, session) {
+            (Asked::Write(command), Some(session)) => {
+                session.with_timeout(timeout).propose(&command.encode())
+            }
+            (Asked::Write(command), None) => {
+                remote.proposed.last_mut().expect("there is a process").push(command.number);
                 client.propose(&command.encode())
             }
-            Asked::Read(key) => client.query(&[*key], Consistency::Linearizable),
+            (Asked::Read(key, slot), _) => {
+                client.query(&[*key], slot.map_or(Consistency::Linearizable, Consistency::AtLeast))
+            }
         };
         remote.state.take_requests(self.client_clock());
-        self.clients.requests += 1;
-        let call = self.clients.tick();
-        remote.in_flight.push(InFlight { asked, pending, call, deadline, is_retried: false });
+        let (pending, call) = (pending.with_slot(), self.clients.tick());
+        let request = InFlight { asked, session: id, pending, call, deadline, is_retried: false };
+        remote.in_flight.push(request);
     }
 
-    /// The process at `node` and its handle, unless it is down or paused.
-    fn listener(&self, node: usize) -> Option<(u64, Handle)> {
-        let replica = &self.replicas[node];
-        let process = replica.process.as_ref().filter(|_| !replica.paused)?;
-        Some((process.epoch, process.handle.clone()))
-    }
-
-    fn has_ended(&self, connection: &Connection) -> bool {
-        let process = self.replicas[connection.node].process.as_ref();
-        process.is_none_or(|process| process.epoch != connection.epoch)
-    }
-
-    /// Does the work of a client's thread.
-    fn exchange_bytes(&mut self, index: usize, remote: &mut Remote, shape: &SessionsShape) {
-        let now = self.client_clock();
-        let Some(connection) = &mut remote.connection else { return self.connect(remote) };
-
-        let mut disconnect = None;
-        if connection.replies.advance(self.now) {
-            disconnect = remote.state.on_input(&mut connection.replies.arrived, now);
-        }
-        let mut out = BytesMut::new();
-        disconnect = disconnect.or_else(|| remote.state.poll_transmit(&mut out, now));
-        if !out.is_empty() {
-            self.write(index, &mut connection.requests, out.freeze(), shape, &mut remote.random);
-            if remote.random.chance(shape.break_chance) {
-                disconnect = Some(Disconnect::Next(Reason::Remote("reset".into())));
+    /// Checks the slot that comes with a reply.
+    fn check_slot(&mut self, remote: &Remote, asked: &Asked, (reply, slot): &(Bytes, Slot)) {
+        let (wanted, reflected) = match asked {
+            Asked::Write(it) => (None, self.ledger.lock().applied.get(&it.number).copied()),
+            Asked::Read(_, wanted) => (*wanted, decode_answer(reply).map(|(slot, _)| slot)),
+        };
+        if let Some(wanted) = wanted {
+            self.coverage.observe(Scenario::ReadAtLeast);
+            if reflected < Some(wanted.0) {
+                self.fail(format!("a read of at least slot {wanted} reflects {reflected:?}"));
             }
         }
-        if self.has_ended(connection) {
-            disconnect = Some(Disconnect::Next(Reason::Remote("closed".into())));
-        }
-
-        let Some(disconnect) = disconnect else { return };
-        self.log(|| format!("remote client {index} disconnects: {disconnect:?}"));
-        remote.state.on_disconnect(disconnect, now);
-        remote.abandoned.extend(remote.connection.take());
-        for request in &mut remote.in_flight {
-            request.is_retried = true;
-            self.coverage.inject(Scenario::RetriedCommand);
+        let applied = remote.client.applied_slot();
+        if reflected > Some(slot.0) || *slot > applied || applied.0 > self.checks.committed {
+            self.fail(format!(
+                "a reply of slot {reflected:?} comes with slot {slot}, and its client has {applied}"
+            ));
         }
     }
 
-    fn connect(&mut self, remote: &mut Remote) {
-        let node = remote.state.address().parse().expect("an address is an index");
-        let listener = self.listener(node);
-        let mut welcome =
-            listener.as_ref().map(|(_, handle)| ReplicaMessage::welcome(handle, None));
-        if let Some(ReplicaMessage::Welcome { cluster, .. }) = &mut welcome {
-            // Simulated clients outlive a recovery, so all clusters look alike to them.
-            cluster.id = cluster.id.min(1);
+    /// Checks that no command of a named session succeeds after one that has failed (rule S20).
+    fn check_unbroken(&mut self, remote: &mut Remote, session: u64, number: u32, has_failed: bool) {
+        let failed = remote.failed.get(&session).copied();
+        if has_failed {
+            remote.failed.insert(session, failed.map_or(number, |first| first.min(number)));
+        } else if let Some(failed) = failed.filter(|failed| *failed < number) {
+            self.fail(format!("S20: command {number} succeeds after {failed} has failed"));
         }
-        match remote.state.on_greeting(welcome.as_ref().ok_or("no greeting"), self.client_clock()) {
-            Ok(()) => {
-                let (epoch, handle) = listener.expect("it has sent a welcome");
-                let [requests, replies] = Default::default();
-                remote.connection = Some(Connection {
-                    node,
-                    epoch,
-                    requests,
-                    replies,
-                    calls: Calls::new(&handle, None),
-                    copies: vec![],
-                });
-            }
-            Err(pause) => {
-                let waited =
-                    if self.replicas[node].paused { remote.state.connect_timeout().0 } else { 0 };
-                remote.idle_until = remote.idle_until.max(self.now + waited + pause.0);
-            }
-        }
-    }
-
-    /// Writes `bytes` in two pieces, each with a delay of its own.
-    fn write(
-        &mut self,
-        index: usize,
-        pipe: &mut Pipe,
-        mut bytes: Bytes,
-        shape: &SessionsShape,
-        random: &mut Random,
-    ) {
-        let first =
-            bytes.split_to(random.below(4 * bytes.len() as u64).min(bytes.len() as u64) as usize);
-        for piece in [first, bytes].into_iter().filter(|piece| !piece.is_empty()) {
-            let is_stalled = random.chance(shape.stall_chance);
-            let mean = if is_stalled { 2 * shape.response_timeout } else { shape.latency_mean };
-            let earliest = pipe.pieces.back().map_or(0, |(at, _)| *at);
-            let at = earliest.max(self.now + 1 + random.exponential(mean));
-            pipe.pieces.push_back((at, piece));
-            self.queue.schedule(at, WorldEvent::Remote { index, is_tick: false });
-        }
-    }
-
-    /// Does the work of a replica's client port, for all of a client's connections.
-    fn serve_connections(&mut self, index: usize, remote: &mut Remote, shape: &SessionsShape) {
-        for mut connection in std::mem::take(&mut remote.abandoned) {
-            self.read_requests(&mut connection, remote, shape);
-            connection.calls.cancel_reads();
-            take_output(&mut connection.calls);
-            let is_empty = connection.requests.pieces.is_empty() && connection.calls.is_empty();
-            if !is_empty && !self.has_ended(&connection) {
-                remote.abandoned.push(connection);
-            }
-        }
-
-        let Some(mut connection) = remote.connection.take() else { return };
-        if let Some(handle) = self.read_requests(&mut connection, remote, shape) {
-            let out = take_output(&mut connection.calls);
-            if !out.is_empty() {
-                let clock_ms = self.client_clock().0 / MS;
-                remote.lead_ms = remote.lead_ms.max(handle.stamp_ms() as i64 - clock_ms as i64);
-                self.write(index, &mut connection.replies, out, shape, &mut remote.random);
-            }
-        }
-        remote.connection = Some(connection);
-    }
-
-    /// Submits the requests that have arrived. Returns the handle of the replica, if it is reading.
-    fn read_requests(
-        &mut self,
-        connection: &mut Connection,
-        remote: &mut Remote,
-        shape: &SessionsShape,
-    ) -> Option<Handle> {
-        let (_, handle) = self.listener(connection.node).filter(|_| !self.has_ended(connection))?;
-        connection.requests.advance(self.now);
-        while let Ok(Some(message)) = take_client_message(&mut connection.requests.arrived, 1 << 20)
-        {
-            let group = match &message {
-                ClientMessage::Group { group, .. } => Some(group.clone()),
-                _ => None,
-            };
-            connection.calls.submit(message).expect("the client is correct");
-            if let Some(group) = group {
-                connection.copies.extend(self.disturb_session(remote, &handle, &group, shape));
-            }
-            self.wake(connection.node);
-        }
-        Some(handle)
-    }
-
-    /// Injects what slow replicas and other clients can do to the session of `group`, which was
-    /// just submitted. If this duplicates the group, it returns the copy's request, which the
-    /// caller must keep.
-    ///
-    /// A replica only duplicates groups that it has admitted, so the copy is submitted after the
-    /// original and under the same conditions. If the copy could overtake an original that is being
-    /// held back, a command would take effect even though the replica had correctly reported that
-    /// it was never sent.
-    fn disturb_session(
-        &mut self,
-        remote: &mut Remote,
-        handle: &Handle,
-        group: &Bytes,
-        shape: &SessionsShape,
-    ) -> Option<Pending<(Slot, GroupOutcome)>> {
-        let session = take_group(&mut &group[..])?.header.session;
-        if session == CONTROL_SESSION {
-            if remote.beginning.first() != Some(group) {
-                // Rule S10: these late copies must neither open the session nor be applied again.
-                for copy in std::mem::replace(&mut remote.beginning, vec![group.clone()]) {
-                    drop(handle.propose_group(copy));
-                }
-            }
-            return None;
-        }
-
-        if remote.beginning.len() == 1 {
-            remote.beginning.push(group.clone());
-        }
-        // A replica sends a group again after a change of the leader, perhaps in the same batch.
-        let is_copied = remote.random.chance(shape.copy_chance);
-        let copy = is_copied.then(|| handle.for_relay().propose_group(group.clone()));
-        if remote.random.chance(shape.close_chance) {
-            // As when the table is full.
-            drop(handle.propose_group(SessionCommand::Close { session }.to_group()));
-            remote.is_cut = true;
-            self.coverage.inject(Scenario::SessionClosedInFlight);
-        }
-        copy
     }
 
     fn take_outcomes(&mut self, remote: &mut Remote) {
@@ -406,7 +343,16 @@ impl World {
                 self.coverage.observe(Scenario::RetriedCommand);
             }
 
-            let InFlight { asked, call, deadline, .. } = request;
+            let InFlight { asked, session, call, deadline, .. } = request;
+            if let Ok(reply) = &outcome {
+                self.check_slot(remote, &asked, reply);
+            }
+            let outcome = outcome.map(|(reply, _)| reply);
+            if let (Asked::Write(command), Some(session)) = (&asked, session) {
+                let has_failed =
+                    !matches!(outcome, Ok(_) | Err(Failure::Unknown(Reason::ReplyDropped)));
+                self.check_unbroken(remote, session, command.number, has_failed);
+            }
             // Unlike other unknown outcomes, this one claims that the command was executed. Most
             // commands are executed eventually, so we can only catch a false claim by checking
             // right now.
@@ -423,10 +369,10 @@ impl World {
             let name = clients.next_name();
             clients.log(|| format!("remote client {name} receives {outcome:?}"));
             match (asked, outcome) {
-                (Asked::Read(key), Ok(answer)) => {
-                    clients.on_read(name, call, key, false, &answer, &self.ledger.lock());
+                (Asked::Read(key, slot), Ok(answer)) => {
+                    clients.on_read(name, call, key, slot.is_some(), &answer, &self.ledger.lock());
                 }
-                (Asked::Read(_), Err(_)) => {}
+                (Asked::Read(..), Err(_)) => {}
                 (Asked::Write(command), Ok(reply)) => {
                     let replies = crate::front_end::item(&reply);
                     clients.on_written(name, call, vec![command], &replies, &self.ledger.lock());
@@ -458,7 +404,7 @@ impl World {
                     let number = *number.insert(world.clients.next_number());
                     let action = Action::Set(number.to_le_bytes().into());
                     let command = Command { number, key: world.clients.fresh_key(), action };
-                    world.submit(&mut remote, Asked::Write(command), 10_000 * MS);
+                    world.submit(&mut remote, Asked::Write(command), None, 10_000 * MS);
                 }
                 world.remotes[index] = Some(remote);
             }
@@ -466,19 +412,30 @@ impl World {
         });
     }
 
-    /// Stops the clients, and checks that each client's commands took effect in order (rule S1).
     pub(crate) fn end_remote_clients(&mut self) {
         for mut remote in std::mem::take(&mut self.remotes).into_iter().flatten() {
-            self.take_outcomes(&mut remote);
-            for InFlight { asked, call, .. } in remote.in_flight {
-                if let Asked::Write(command) = asked {
-                    let name = self.clients.next_name();
-                    self.clients.note_unknown(name, call, vec![command]);
-                }
-            }
+            self.end_process(&mut remote);
+            self.check_order(&remote);
+        }
+    }
 
+    /// Gives up on the client's requests.
+    fn end_process(&mut self, remote: &mut Remote) {
+        self.take_outcomes(remote);
+        for InFlight { asked, call, .. } in std::mem::take(&mut remote.in_flight) {
+            if let Asked::Write(command) = asked {
+                let name = self.clients.next_name();
+                self.clients.note_unknown(name, call, vec![command]);
+            }
+        }
+        remote.proposed.push(Vec::new());
+    }
+
+    /// Checks that the commands of each of the client's processes took effect in order (rule S1).
+    fn check_order(&mut self, remote: &Remote) {
+        for proposed in &remote.proposed {
             let mut own: Vec<_> = self.ledger.lock().commands_in(0..u64::MAX).collect();
-            own.retain(|it| remote.proposed.binary_search(&it.1).is_ok());
+            own.retain(|it| proposed.binary_search(&it.1).is_ok());
             if let Some([later, earlier]) = own.array_windows().find(|[a, b]| a.1 > b.1) {
                 self.fail(format!(
                     "S1: #{} of a remote client, in slot {}, has overtaken #{} in slot {}",
@@ -487,13 +444,6 @@ impl World {
             }
         }
     }
-}
-
-fn take_output(calls: &mut Calls) -> Bytes {
-    calls.poll(&Context::from_waker(Waker::noop()));
-    let output = Bytes::copy_from_slice(calls.output());
-    calls.consume(output.len());
-    output
 }
 
 fn poll<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {

@@ -16,7 +16,7 @@ use crate::tasks::Tasks;
 use crate::transport::SimTransport;
 use crate::world::{World, WorldEvent};
 use parking_lot::Mutex;
-use quorate_consensus::{Incarnation, Member, Slot};
+use quorate_consensus::{Incarnation, Member, PROTOCOL_NEWEST, Slot};
 use quorate_pmem_log::{End, Identity, Recovered, StorageBackend, SyncSteps};
 use quorate_replica::{AnyStateMachine, Durable, Node, NodeError};
 use std::sync::Arc;
@@ -146,11 +146,20 @@ impl World {
         }
     }
 
+    /// Whether the application under test is a user's.
+    pub(crate) fn has_foreign_machine(&self) -> bool {
+        self.clients.application.is_some() && !self.shape.with_store
+    }
+
+    /// Whether the replicas end up with the newest protocol version. Otherwise they have the first.
+    pub(crate) fn has_newest_protocol(&self) -> bool {
+        self.shape.sessions.is_some() || self.has_foreign_machine()
+    }
+
     /// Whether the state machines have disks of their own.
     pub(crate) fn has_durable_machines(&self) -> bool {
-        let has_foreign_machine = self.clients.application.is_some() && !self.shape.with_store;
         let is_volatile = self.shape.profile.kind == StorageBackend::Memory;
-        self.shape.is_service && !is_volatile && !has_foreign_machine
+        self.shape.is_service && !is_volatile && !self.has_foreign_machine()
     }
 
     fn with_storage(
@@ -188,13 +197,20 @@ impl World {
         let release = if self.shape.runs_upgrades() { self.upgrades.draw_release(node) } else { 1 };
         let former = self.former.as_ref().filter(|_| self.replicas[node].is_former);
         let ledger = former.map_or(&self.ledger, |former| &former.ledger);
-        let machine = SimMachine::new(epoch, Arc::clone(ledger), application).with_release(release);
+        let machine = SimMachine::new(epoch, Arc::clone(ledger), application)
+            .with_release(release)
+            .with_effects(self.shape.named.is_some() && !self.has_foreign_machine());
         let machine: Box<dyn AnyStateMachine> = match &mut self.machines {
             Some(machines) => machines(node),
             None => self.with_storage(node, machine, epoch),
         };
         let mut options =
             options(&self.replicas[node], &self.shape, self.random.word(), &self.buggify);
+        let old_protocol = self.shape.named.as_ref().and_then(|named| named.old_protocol);
+        if self.has_newest_protocol() {
+            let limit = self.upgrades.limit_protocol(node, old_protocol);
+            options.protocol = limit.unwrap_or(PROTOCOL_NEWEST);
+        }
         options.internal.trace = self.steps.clone();
         self.record_disk(&log, &recovered);
 

@@ -254,6 +254,7 @@ pub fn run_application(
     let (mut shape, plan) = RunKind::Plain.draw(seed);
     // The application replaces the store, and unlike the store it may have no checkpoints.
     shape.with_store = false;
+    shape.use_names(seed, application.session_names(), application.topics());
     let mut world = World::new(seed, shape, plan, trace);
     world.clients.application = Some(application);
     world.clients.application_requests = Some(requests);
@@ -272,6 +273,9 @@ fn run_world(mut world: World) -> Outcome {
     }
     if world.violation.is_none() {
         end_faults(&mut world);
+    }
+    if world.violation.is_none() && shape.named.is_some() {
+        world.await_sessions_and_subscribers();
     }
     if world.violation.is_none() && shape.has_maintenance {
         maintenance::run(&mut world);
@@ -295,6 +299,7 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
     let net_hash = world.net.lock().hash;
     let net_coverage = world.net.lock().coverage.clone();
     world.coverage.add(&net_coverage);
+    world.coverage.add(&world.ledger.lock().journal.coverage);
     for replica in &world.replicas {
         let Some(process) = &replica.process else { continue };
         world.tally.empty_answers += process.spy.lock().empty_answers;
@@ -660,6 +665,10 @@ pub(crate) fn check_history(world: &mut World) {
     match fenced {
         Ok(count) => world.tally.fenced_commands += count,
         Err(what) => return world.fail(what),
+    }
+    let elections = world.ledger.lock().journal.check_elections();
+    if let Err(what) = elections {
+        return world.fail(what);
     }
     for node in 0..world.shape.nodes {
         let free = world.clients.on_crash(node);

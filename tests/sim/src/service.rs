@@ -6,6 +6,7 @@ use crate::process::{Process, Replica};
 use crate::random::mix;
 use bytes::BytesMut;
 use parking_lot::Mutex;
+use quorate_consensus::session::{Ended, SessionInfo};
 use quorate_consensus::{Ballot, Slot};
 use quorate_replica::{
     AnyView, Committed, Context, DurableStateMachine, Failure, Leadership, Pending, Reason,
@@ -199,6 +200,14 @@ impl DurableStateMachine for OnDisk {
 
     fn end_batch(&mut self, context: &Context) -> io::Result<()> {
         self.machine.end_batch(context)
+    }
+
+    fn session_opened(&mut self, context: &Context, session: &SessionInfo) -> io::Result<()> {
+        self.machine.session_opened(context, session)
+    }
+
+    fn session_ended(&mut self, context: &Context, it: &SessionInfo, why: Ended) -> io::Result<()> {
+        self.machine.session_ended(context, it, why)
     }
 
     fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {

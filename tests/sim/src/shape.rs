@@ -1,6 +1,7 @@
 //! A run's shape is the set of parameters that are drawn from the seed before it starts: cluster
 //! size, replica options, network and disk behavior, and the kinds of faults.
 
+use crate::effects::{NAMES, TOPICS};
 use crate::focus::Focus;
 use crate::network::NetShape;
 use crate::overload::{self, LoadShape};
@@ -8,6 +9,7 @@ use crate::plan::FaultKind;
 use crate::random::{Probability, Random, Stream, per_mille, per_million, percent};
 use quorate_consensus::buggify::Point;
 use quorate_pmem_log::{Profile, StorageBackend};
+use std::sync::Arc;
 
 /// One millisecond.
 pub(crate) const MS: u64 = 1_000_000;
@@ -44,6 +46,8 @@ pub(crate) struct Shape {
     pub(crate) members: Option<MembersShape>,
     /// Clients with their own sessions, if there are any.
     pub(crate) sessions: Option<SessionsShape>,
+    /// Named sessions and subscribers. Only a run with remote clients has them.
+    pub(crate) named: Option<NamedShape>,
     /// Rates of disks and state machines, and a burst of commands. By default there are none.
     pub(crate) load: LoadShape,
     /// Duration of the safety phase.
@@ -159,6 +163,45 @@ pub(crate) struct SessionsShape {
     pub(crate) close_chance: Probability,
 }
 
+/// Named sessions and subscribers.
+#[derive(Clone, Debug)]
+pub(crate) struct NamedShape {
+    /// The names for which the remote clients compete.
+    pub(crate) names: Arc<[String]>,
+    pub(crate) topics: Arc<[String]>,
+    pub(crate) ttl_ms: u64,
+    /// Mean time between two steps of a session's client, in nanoseconds.
+    pub(crate) think_mean: u64,
+    /// Share of those steps in which it closes its session or dies.
+    pub(crate) leave_chance: Probability,
+    /// Whether there is one more client, whose connections have no faults.
+    pub(crate) has_steady_client: bool,
+    /// Share of a subscriber's steps in which it stalls.
+    pub(crate) stall_chance: Probability,
+    /// See `NodeOptions`.
+    pub(crate) event_bytes_max: usize,
+    /// The protocol version of the replicas until the operator upgrades them, if it is an old one.
+    pub(crate) old_protocol: Option<u16>,
+}
+
+impl NamedShape {
+    fn draw(random: &mut Random) -> Self {
+        let ttl_ms = random.pick(&[50, 200, 400, 400, 1_000]);
+        Self {
+            names: NAMES.map(String::from).into(),
+            topics: TOPICS.map(String::from).into(),
+            ttl_ms,
+            think_mean: random.pick(&[20, 60]) * MS,
+            leave_chance: percent(random.pick(&[1, 5, 20])),
+            // With less, a slow clock and a slow connection together can cost a session.
+            has_steady_client: ttl_ms >= 400,
+            stall_chance: per_mille(random.pick(&[0, 5, 30])),
+            event_bytes_max: random.pick(&[10_000, 10_000, 30_000, 1 << 20]),
+            old_protocol: None,
+        }
+    }
+}
+
 impl SessionsShape {
     pub(crate) fn without_faults(self) -> Self {
         Self {
@@ -196,6 +239,7 @@ impl Shape {
         shape.initial_members = shape.nodes;
         shape.draw_members(&mut Random::split(seed, Stream::Members), focus.members);
         shape.draw_sessions(&mut Random::split(seed, Stream::Sessions), focus.sessions);
+        shape.draw_named(&mut Random::split(seed, Stream::Named));
         shape.draw_reply_budget(&mut Random::split(seed, Stream::ReplyBudget), focus.scripts);
         shape
     }
@@ -223,6 +267,7 @@ impl Shape {
         shape.net.late_completion_mean = random.pick(&[10_000, MS, 20 * MS]);
         shape.draw_members(&mut Random::split(seed, Stream::Members), false);
         shape.draw_sessions(&mut Random::split(seed, Stream::Sessions), false);
+        shape.draw_named(&mut Random::split(seed, Stream::Named));
         shape
     }
 
@@ -257,6 +302,30 @@ impl Shape {
             copy_chance: percent(random.pick(&[0, 30])),
             close_chance: percent(random.pick(&[0, 2, 10])),
         });
+    }
+
+    fn draw_named(&mut self, random: &mut Random) {
+        if self.sessions.is_none() || random.percent(33) {
+            return;
+        }
+        let mut named = NamedShape::draw(random);
+        if self.profile.kind != StorageBackend::Memory && random.percent(15) {
+            named.old_protocol = Some(random.pick(&[2, 3, 3]));
+            self.has_upgrades = true;
+        }
+        self.named = Some(named);
+    }
+
+    /// Uses only an application's session names and topics, and in every run if it has any.
+    pub(crate) fn use_names(&mut self, seed: u64, names: &[String], topics: &[String]) {
+        self.named = None;
+        if names.is_empty() && topics.is_empty() {
+            return;
+        }
+        self.draw_sessions(&mut Random::split(seed, Stream::Sessions), true);
+        let drawn = NamedShape::draw(&mut Random::split(seed, Stream::Named));
+        let (names, topics) = (names.into(), topics.into());
+        self.named = Some(NamedShape { names, topics, has_steady_client: false, ..drawn });
     }
 
     fn draw_initial_members(seed: u64) -> Self {
@@ -382,6 +451,7 @@ impl Shape {
             passive: 0,
             members: None,
             sessions: None,
+            named: None,
             load: LoadShape::default(),
             safety_nanos: random.between(1_500, 5_000) * MS,
             net: draw_net(random, slow),

@@ -5,6 +5,9 @@
 //! some of them back, and tries to activate a version whether or not every member has it. Now and
 //! then it also starts a release that is too old for the active version. The ledger checks that all
 //! replicas apply each slot under the same version, and only under one that they support.
+//!
+//! In some runs the replicas also begin with an old protocol version (rule V9). The processes that
+//! start after the first activation support the newest one.
 
 use crate::budget::index_of;
 use crate::coverage::{Coverage, Scenario};
@@ -14,10 +17,13 @@ use crate::random::{Probability, Random, percent};
 use crate::run::{await_condition, converge_once};
 use crate::shape::MS;
 use crate::world::{World, WorldEvent};
+use quorate_consensus::PROTOCOL_NEWEST;
 use quorate_replica::{Failure, Pending, UnsupportedVersion};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
+/// The release of the first rollout.
+const FIRST_TARGET: u32 = 2;
 /// The last release. The faults end before the operator gets to it.
 const FINAL_RELEASE: u32 = 4;
 /// The mean time between two steps of a rollout.
@@ -36,6 +42,8 @@ pub(crate) struct Upgrades {
     running: Vec<u32>,
     /// By replica, the newest release that it has ever run.
     tried: Vec<u32>,
+    /// By replica, whether its latest process is limited to an old protocol version.
+    limited: Vec<bool>,
     request: Option<(u32, Pending<()>)>,
     /// The newest version whose activation was acknowledged.
     acknowledged: u32,
@@ -46,7 +54,17 @@ pub(crate) struct Upgrades {
 impl Upgrades {
     pub(crate) fn new(random: Random, replicas: usize) -> Self {
         let (running, tried) = (vec![1; replicas], vec![1; replicas]);
-        Self { random, target: 2, running, tried, request: None, acknowledged: 1, possible: 1 }
+        let limited = vec![false; replicas];
+        Self {
+            random,
+            target: FIRST_TARGET,
+            running,
+            tried,
+            limited,
+            request: None,
+            acknowledged: 1,
+            possible: 1,
+        }
     }
 
     /// The newest version that may be active, now or without another request.
@@ -69,6 +87,18 @@ impl Upgrades {
         running[node] = release;
         tried[node] = tried[node].max(release);
         release
+    }
+
+    /// Chooses whether the next process of `node` is still limited to the `old` protocol version.
+    pub(crate) fn limit_protocol(&mut self, node: usize, old: Option<u16>) -> Option<u16> {
+        let limit = old.filter(|_| self.target == FIRST_TARGET);
+        self.limited[node] = limit.is_some();
+        limit
+    }
+
+    /// Whether the latest process of `node` is below `release`, or has a limit that was lifted.
+    fn is_outdated(&self, node: usize, release: u32) -> bool {
+        self.running[node] < release || self.limited[node] && self.target > FIRST_TARGET
     }
 
     /// Compares the chosen configurations with what the operator has done and been told.
@@ -135,7 +165,7 @@ impl World {
         }
         let target = upgrades.target;
         let is_old = |node: &usize| {
-            self.replicas[*node].process.is_some() && upgrades.running[*node] < target
+            self.replicas[*node].process.is_some() && upgrades.is_outdated(*node, target)
         };
         match (0..self.shape.nodes).find(is_old) {
             Some(node) if upgrades.random.percent(70) => self.replace_release(node),
@@ -184,7 +214,7 @@ impl World {
 
     fn replace_releases_below(&mut self, release: u32) {
         for node in 0..self.shape.nodes {
-            if self.replicas[node].process.is_some() && self.upgrades.running[node] < release {
+            if self.replicas[node].process.is_some() && self.upgrades.is_outdated(node, release) {
                 self.replace_release(node);
             }
         }
@@ -200,10 +230,11 @@ impl World {
 
         await_condition(self, |world| {
             world.check_versions();
-            if world.upgrades.acknowledged == FINAL_RELEASE {
-                return None;
-            }
             let (_, newest) = world.checks.members.newest()?;
+            if world.upgrades.acknowledged == FINAL_RELEASE {
+                let is_old = world.has_newest_protocol() && newest.protocol < PROTOCOL_NEWEST;
+                return is_old.then(|| format!("V2: protocol version {} stays", newest.protocol));
+            }
             let members: Vec<usize> = newest.members().map(|it| index_of(it.node)).collect();
             let node = world.upgrades.random.pick(&members);
             world.request_activation(node, FINAL_RELEASE);

@@ -27,6 +27,7 @@ use crate::remote::Remote;
 use crate::run::Tally;
 use crate::schedule::FaultSchedule;
 use crate::shape::{MS, Shape};
+use crate::subscriber::LocalSubscriber;
 use crate::successor::Former;
 use crate::tasks::SlowTask;
 use crate::transport::SharedNet;
@@ -87,6 +88,7 @@ pub(crate) struct World {
     pub(crate) client_random: Random,
     /// The remote clients. One is `None` while it acts.
     pub(crate) remotes: Vec<Option<Remote>>,
+    pub(crate) subscribers: Vec<LocalSubscriber>,
     /// The state machines, if the caller supplies its own.
     pub(crate) machines: Option<Machines>,
     /// Whether an operator has asked to set replicated time back.
@@ -131,6 +133,7 @@ impl World {
             random: Random::split(seed, Stream::World),
             client_random: Random::split(seed, Stream::Clients),
             remotes: Vec::new(),
+            subscribers: Vec::new(),
             machines: None,
             was_time_reset: false,
             buggify: Buggify::new(Random::split(seed, Stream::Buggify).word(), shape.buggify),
@@ -149,16 +152,7 @@ impl World {
         }
         world.queue.schedule(0, WorldEvent::Init);
 
-        if let Some(sessions) = world.shape.sessions.clone() {
-            let random = &mut Random::split(seed, Stream::RemoteClients);
-            for index in 0..sessions.clients {
-                let remote = Remote::new(world.shape.nodes, &sessions, Random::new(random.word()));
-                world.remotes.push(Some(remote));
-                world
-                    .queue
-                    .schedule(random.below(300 * MS), WorldEvent::Remote { index, is_tick: true });
-            }
-        }
+        world.start_remote_clients();
         if world.shape.members.is_some() {
             world.queue.schedule(200 * MS, WorldEvent::Operate);
         }
@@ -252,6 +246,7 @@ impl World {
             WorldEvent::Restart(node) => self.restart(node),
             WorldEvent::CheckReturn(index) => self.check_return(index),
             WorldEvent::Remote { index, is_tick } => self.step_remote(index, is_tick),
+            WorldEvent::Subscribers => self.step_local_subscribers(),
             WorldEvent::Init if self.init_requests.has_cluster() && !self.core.is_empty() => {}
             WorldEvent::Init => {
                 let Self { init_requests, now, shape, replicas, queue, .. } = self;
@@ -451,6 +446,11 @@ impl World {
         let commit = core.commit_slot();
         let leading = if leads { core.ballot().pack() } else { 0 };
         let unnamed = core.votes() && !is_named(&subject);
+
+        if let Some(ballot) = followed.filter(|_| leads && core.has_committed_barrier()) {
+            let barriers = &mut self.ledger.lock().journal.barriers;
+            barriers.entry(ballot).or_insert((was.commit().0 + 1, commit.0));
+        }
 
         let sent = process.spy.lock().row_promised.take();
         let hidden = sent.filter(|sent| *sent != core.promised() && !dead);

@@ -1,0 +1,293 @@
+//! Both ends of a remote client's connection, and its faults.
+//!
+//! Connections delay bytes, split them at arbitrary points, stall and break. Data that a client
+//! wrote to an abandoned connection may still arrive much later. A session may be closed while in
+//! use, and its first commands may be delivered again after it has ended.
+
+use super::Remote;
+use crate::budget::index_of;
+use crate::coverage::Scenario;
+use crate::random::Random;
+use crate::shape::{MS, SessionsShape};
+use crate::world::{World, WorldEvent};
+use bytes::{Bytes, BytesMut};
+use quorate::client_protocol::{
+    Calls, ClientMessage, Disconnect, ReplicaMessage, take_client_message,
+};
+use quorate_consensus::batch::{CONTROL_SESSION, SessionCommand, take_group, take_item};
+use quorate_consensus::{NodeId, Slot};
+use quorate_replica::{GroupOutcome, Handle, Pending, PortRequests, Reason};
+use std::collections::VecDeque;
+use std::task::{Context, Waker};
+
+const IS_INDEX: &str = "an address is an index";
+
+/// One direction of a connection: pieces, each with the time of its arrival.
+#[derive(Default)]
+struct Pipe {
+    pieces: VecDeque<(u64, Bytes)>,
+    arrived: BytesMut,
+}
+
+impl Pipe {
+    /// Returns whether further bytes have arrived.
+    fn advance(&mut self, now: u64) -> bool {
+        let before = self.arrived.len();
+        while let Some((_, piece)) = self.pieces.pop_front_if(|(at, _)| *at <= now) {
+            self.arrived.extend_from_slice(&piece);
+        }
+        self.arrived.len() > before
+    }
+}
+
+pub(super) struct Connection {
+    node: usize,
+    /// The process that has accepted it.
+    epoch: u64,
+    requests: Pipe,
+    replies: Pipe,
+    calls: Calls,
+    copies: Vec<Pending<(Slot, GroupOutcome)>>,
+}
+
+impl Connection {
+    /// Whether replica `node` is working on a request of this connection.
+    pub(super) fn waits_for(&self, node: usize) -> bool {
+        self.node == node && !self.calls.is_empty()
+    }
+}
+
+impl World {
+    /// The process at `node` and its handle, unless it is down or paused.
+    fn listener(&self, node: usize) -> Option<(u64, Handle)> {
+        let replica = &self.replicas[node];
+        let process = replica.process.as_ref().filter(|_| !replica.paused)?;
+        Some((process.epoch, process.handle.clone()))
+    }
+
+    fn has_ended(&self, connection: &Connection) -> bool {
+        let process = self.replicas[connection.node].process.as_ref();
+        process.is_none_or(|process| process.epoch != connection.epoch)
+    }
+
+    /// Does the work of a client's thread.
+    pub(super) fn exchange_bytes(
+        &mut self,
+        index: usize,
+        remote: &mut Remote,
+        shape: &SessionsShape,
+    ) {
+        let now = self.client_clock();
+        let Some(connection) = &mut remote.connection else { return self.connect(remote) };
+
+        let mut disconnect = None;
+        if connection.replies.advance(self.now) {
+            disconnect = remote.state.on_input(&mut connection.replies.arrived, now);
+        }
+        let mut out = BytesMut::new();
+        disconnect = disconnect.or_else(|| remote.state.poll_transmit(&mut out, now));
+        if !out.is_empty() {
+            self.write(index, &mut connection.requests, out.freeze(), shape, &mut remote.random);
+            if remote.random.chance(shape.break_chance) {
+                disconnect = Some(Disconnect::Next(Reason::Remote("reset".into())));
+            }
+        }
+        if disconnect.is_none()
+            && let Some(address) = remote.state.poll_scout(now)
+            && let Some(welcome) = self.welcome(address.parse().expect(IS_INDEX))
+        {
+            self.coverage.inject(Scenario::SilentLeader);
+            disconnect = remote.state.on_scouted(&address, &welcome);
+            if disconnect.is_some() {
+                self.coverage.observe(Scenario::SilentLeader);
+            }
+        }
+        if let Some(Disconnect::Next(_)) = disconnect {
+            remote.holder.let_down_at = Some(self.now);
+        }
+        if self.has_ended(connection) {
+            disconnect = Some(Disconnect::Next(Reason::Remote("closed".into())));
+        }
+        let is_waiting = disconnect.is_none()
+            && (!connection.calls.is_empty() || self.replicas[connection.node].paused);
+        let since = remote.holder.waits_since.or(Some(self.now));
+        remote.holder.waits_since = since.filter(|_| is_waiting);
+
+        let Some(disconnect) = disconnect else { return };
+        self.log(|| format!("remote client {index} disconnects: {disconnect:?}"));
+        remote.state.on_disconnect(disconnect, now);
+        remote.abandoned.extend(remote.connection.take());
+        for request in &mut remote.in_flight {
+            request.is_retried = true;
+            self.coverage.inject(Scenario::RetriedCommand);
+        }
+    }
+
+    /// What the replica at `node` greets a client with, if anything.
+    fn welcome(&self, node: usize) -> Option<ReplicaMessage> {
+        let mut welcome = ReplicaMessage::welcome(&self.listener(node)?.1, None);
+        if let ReplicaMessage::Welcome { cluster, .. } = &mut welcome {
+            // Simulated clients outlive a recovery, so all clusters look alike to them.
+            cluster.id = cluster.id.min(1);
+            // A client learns every address, even of a spare replica that may be the only one left.
+            for (member, address) in &mut cluster.members {
+                *address = index_of(*member).to_string();
+            }
+            cluster.members.extend((0..self.shape.nodes).map(|it| (NodeId(0), it.to_string())));
+        }
+        Some(welcome)
+    }
+
+    fn connect(&mut self, remote: &mut Remote) {
+        let node = remote.state.address().parse().expect(IS_INDEX);
+        let welcome = self.welcome(node);
+        match remote.state.on_greeting(welcome.as_ref().ok_or("no greeting"), self.client_clock()) {
+            Ok(()) => {
+                let (epoch, handle) = self.listener(node).expect("it has sent a welcome");
+                remote.knows_all = true;
+                let [requests, replies] = Default::default();
+                remote.connection = Some(Connection {
+                    node,
+                    epoch,
+                    requests,
+                    replies,
+                    calls: Calls::new(&handle, remote.principal.clone()),
+                    copies: vec![],
+                });
+            }
+            Err(pause) => {
+                if self.replicas[node].process.is_some() {
+                    remote.holder.let_down_at = Some(self.now);
+                }
+                let waited =
+                    if self.replicas[node].paused { remote.state.connect_timeout().0 } else { 0 };
+                remote.idle_until = remote.idle_until.max(self.now + waited + pause.0);
+            }
+        }
+    }
+
+    /// Writes `bytes` in two pieces, each with a delay of its own.
+    fn write(
+        &mut self,
+        index: usize,
+        pipe: &mut Pipe,
+        mut bytes: Bytes,
+        shape: &SessionsShape,
+        random: &mut Random,
+    ) {
+        let first =
+            bytes.split_to(random.below(4 * bytes.len() as u64).min(bytes.len() as u64) as usize);
+        for piece in [first, bytes].into_iter().filter(|piece| !piece.is_empty()) {
+            let is_stalled = random.chance(shape.stall_chance);
+            let mean = if is_stalled { 2 * shape.response_timeout } else { shape.latency_mean };
+            let earliest = pipe.pieces.back().map_or(0, |(at, _)| *at);
+            let at = earliest.max(self.now + 1 + random.exponential(mean));
+            pipe.pieces.push_back((at, piece));
+            self.queue.schedule(at, WorldEvent::Remote { index, is_tick: false });
+        }
+    }
+
+    /// Does the work of a replica's client port, for all of a client's connections.
+    pub(super) fn serve_connections(
+        &mut self,
+        index: usize,
+        remote: &mut Remote,
+        shape: &SessionsShape,
+    ) {
+        for mut connection in std::mem::take(&mut remote.abandoned) {
+            self.read_requests(&mut connection, remote, shape);
+            connection.calls.cancel_reads();
+            take_output(&mut connection.calls);
+            let is_empty = connection.requests.pieces.is_empty() && connection.calls.is_empty();
+            if !is_empty && !self.has_ended(&connection) {
+                remote.abandoned.push(connection);
+            }
+        }
+
+        let Some(mut connection) = remote.connection.take() else { return };
+        if let Some(handle) = self.read_requests(&mut connection, remote, shape) {
+            let out = take_output(&mut connection.calls);
+            if !out.is_empty() {
+                let clock_ms = self.client_clock().0 / MS;
+                remote.lead_ms = remote.lead_ms.max(handle.stamp_ms() as i64 - clock_ms as i64);
+                self.write(index, &mut connection.replies, out, shape, &mut remote.random);
+            }
+        }
+        remote.connection = Some(connection);
+    }
+
+    /// Submits the requests that have arrived. Returns the handle of the replica, if it is reading.
+    fn read_requests(
+        &mut self,
+        connection: &mut Connection,
+        remote: &mut Remote,
+        shape: &SessionsShape,
+    ) -> Option<Handle> {
+        let (_, handle) = self.listener(connection.node).filter(|_| !self.has_ended(connection))?;
+        connection.requests.advance(self.now);
+        while let Ok(Some(message)) = take_client_message(&mut connection.requests.arrived, 1 << 20)
+        {
+            let group = match &message {
+                ClientMessage::Group { group, .. } => Some(group.clone()),
+                _ => None,
+            };
+            connection.calls.submit(message).expect("the client is correct");
+            if let Some(group) = group {
+                connection.copies.extend(self.disturb_session(remote, &handle, &group, shape));
+            }
+            self.wake(connection.node);
+        }
+        Some(handle)
+    }
+
+    /// Injects what slow replicas and other clients can do to the session of `group`, which was
+    /// just submitted. If this duplicates the group, it returns the copy's request, which the
+    /// caller must keep.
+    ///
+    /// A replica only duplicates groups that it has admitted, so the copy is submitted after the
+    /// original and under the same conditions. If the copy could overtake an original that is being
+    /// held back, a command would take effect even though the replica had correctly reported that
+    /// it was never sent.
+    fn disturb_session(
+        &mut self,
+        remote: &mut Remote,
+        handle: &Handle,
+        group: &Bytes,
+        shape: &SessionsShape,
+    ) -> Option<Pending<(Slot, GroupOutcome)>> {
+        let mut decoded = take_group(&mut &group[..])?;
+        let session = decoded.header.session;
+        if session == CONTROL_SESSION {
+            let command = take_item(&mut decoded.commands).and_then(SessionCommand::decode);
+            if let Some(SessionCommand::Open { session, .. }) = command
+                && remote.beginning.0 != session
+            {
+                // Rule S10: these late copies must neither open the session nor be applied again.
+                let old = std::mem::replace(&mut remote.beginning, (session, vec![group.clone()]));
+                old.1.into_iter().for_each(|copy| drop(handle.propose_group(copy)));
+            }
+            return None;
+        }
+
+        if remote.beginning.0 == session && remote.beginning.1.len() == 1 {
+            remote.beginning.1.push(group.clone());
+        }
+        // A replica sends a group again after a change of the leader, perhaps in the same batch.
+        let is_copied = remote.random.chance(shape.copy_chance);
+        let copy = is_copied.then(|| handle.for_relay().propose_group(group.clone()));
+        if remote.random.chance(shape.close_chance) {
+            // As when the table is full.
+            drop(handle.propose_group(SessionCommand::Close { session }.to_group()));
+            remote.is_cut = true;
+            self.coverage.inject(Scenario::SessionClosedInFlight);
+        }
+        copy
+    }
+}
+
+fn take_output(calls: &mut Calls) -> Bytes {
+    calls.poll(&Context::from_waker(Waker::noop()));
+    let output = Bytes::copy_from_slice(calls.output());
+    calls.consume(output.len());
+    output
+}
