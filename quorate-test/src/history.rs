@@ -7,11 +7,16 @@
 
 use crate::Rng;
 use crate::host::{DAY_MS, START_MS, any_magnitude, hash};
+use crate::observed::{Observed, Topics};
 use crate::probes::{self, Probes};
+use crate::sessions::Sessions;
 use crate::workload::Workload;
-use quorate::{BytesMut, Context, Describer, Slot};
+use quorate::session::{Ended, SessionInfo, SessionRequest};
+use quorate::{BytesMut, Context, Describer, Effects, Slot};
 use quorate_replica::REPLY_BYTES_MAX;
-use quorate_simulator::Requests;
+use quorate_simulator::{Requests, attempt};
+use std::any::Any;
+use std::cell::RefCell;
 use std::ops::RangeInclusive;
 
 /// A history ends early once its requests, replies and checkpoints add up to this size.
@@ -22,6 +27,13 @@ const COMMANDS_PER_QUERY: u8 = 8;
 const LEAPS_MS: [u64; 3] = [10, 120_000, 40 * DAY_MS];
 /// How many times we regenerate a command whose kind is currently suppressed.
 const REDRAWS_MAX: usize = 8;
+/// Up to this slot, the invariants are checked after each one. They may read all events so far, so
+/// later they are only checked at save points.
+const CHECKED_SLOTS: u64 = 1_000;
+/// With more callbacks than this in one slot, they are taken to cause each other without end.
+const CALLBACKS_MAX: usize = 200_000;
+/// A message names this many callbacks of a step.
+const NAMED_CALLBACKS_MAX: usize = 8;
 
 /// The parameters of a history.
 #[derive(Clone, Copy)]
@@ -54,16 +66,18 @@ impl Plan {
 
 /// The state machine on the replica that records a history.
 pub(crate) trait Recorder {
-    /// Mean number of save points in a history. The last command is always a save point.
-    const SAVES: usize;
-    /// Number of queries that follow each save point.
-    const QUERIES_PER_SAVE: usize;
+    /// The mean number of save points in a history, and the number of queries that follow each. The
+    /// last command is always a save point.
+    fn saves(&self) -> (usize, usize);
 
     /// The application versions that the state machine supports.
     fn versions(&self) -> RangeInclusive<u32>;
 
-    /// Makes a call and returns the reply.
+    /// Calls the method and returns the reply. Use [`Call::make`], which lets it have effects.
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String>;
+
+    /// The state machine itself, if it is in memory.
+    fn in_memory(&self) -> Option<&dyn Any>;
 
     /// What `next_deadline_ms` returns.
     fn deadline_ms(&self) -> Result<Option<u64>, String>;
@@ -80,19 +94,49 @@ pub(crate) trait Recorder {
 /// A call into a state machine.
 pub(crate) enum Call {
     Advance,
-    /// A batch without commands.
-    Tick,
-    Command(Vec<u8>),
-    /// A command, and the end of its batch.
-    LastCommand(Vec<u8>),
+    Command(Vec<u8>, Option<SessionInfo>),
+    Opened(SessionInfo),
+    Ended(SessionInfo, Ended),
+    EndBatch,
     Query(Vec<u8>),
+}
+
+impl Call {
+    /// Returns the reply, and adds what else the call does to `effects`.
+    pub(crate) fn make(
+        &self,
+        machine: &mut dyn Recorder,
+        context: &Context,
+        effects: &mut Effects,
+    ) -> Result<BytesMut, String> {
+        let session = match self {
+            // As in a replica, a query panics if it emits.
+            Self::Query(_) => return machine.call(context, self),
+            Self::Command(_, session) => session.as_ref(),
+            _ => None,
+        };
+        let (reply, own) = Effects::capture(session, || machine.call(context, self));
+        effects.events.extend(own.events);
+        effects.sessions.extend(own.sessions);
+        reply.map_err(|problem| match self {
+            Self::Opened(it) => format!("`session_opened` of {:?}: {problem}", it.name()),
+            Self::Ended(it, why) => {
+                format!("`session_ended` of {:?} ({why:?}): {problem}", it.name())
+            }
+            _ => problem,
+        })
+    }
 }
 
 /// A call, and its result on the first replica.
 pub(crate) struct Step {
     pub(crate) context: Context,
     pub(crate) call: Call,
+    /// The calls that end the slot, if this is its last command.
+    ending: Vec<Call>,
     pub(crate) reply: BytesMut,
+    /// Of all these calls.
+    effects: Effects,
     /// The next deadline after the call. We check it because a deadline that is stored outside the
     /// state is easily lost in a restart.
     deadline_ms: Option<u64>,
@@ -105,6 +149,46 @@ pub(crate) struct Step {
 impl Step {
     pub(crate) fn is_query(&self) -> bool {
         matches!(self.call, Call::Query(_))
+    }
+
+    /// Makes the calls on another replica, and compares their effects. Returns the reply.
+    pub(crate) fn replay(&self, machine: &mut dyn Recorder) -> Result<BytesMut, String> {
+        let mut effects = Effects::default();
+        let reply = self.call.make(machine, &self.context, &mut effects)?;
+        for call in &self.ending {
+            call.make(machine, &self.context, &mut effects)?;
+        }
+        // A different reply is the plainer symptom, which the caller reports.
+        if reply == self.reply {
+            compare_effects(&self.effects, &effects)?;
+        }
+        Ok(reply)
+    }
+
+    /// Ends the slot as a replica does. `requests` are those of its calls so far.
+    fn end_slot(
+        &mut self,
+        machine: &mut dyn Recorder,
+        sessions: &mut Sessions<'_>,
+        requests: &[SessionRequest],
+    ) -> Result<(), String> {
+        let time_ms = self.context.time_ms;
+        sessions.step_clients(time_ms);
+        sessions.grant(requests, time_ms);
+        sessions.expire(time_ms);
+        let mut end = Some(Call::EndBatch);
+        while let Some(call) = sessions.next_change().or_else(|| end.take()) {
+            if self.ending.len() == CALLBACKS_MAX {
+                return Err(
+                    "the slot never ends: its callbacks keep opening and ending sessions".into()
+                );
+            }
+            let granted = self.effects.sessions.len();
+            call.make(machine, &self.context, &mut self.effects)?;
+            sessions.grant(&self.effects.sessions[granted..], time_ms);
+            self.ending.push(call);
+        }
+        Ok(())
     }
 
     /// Checks another replica's deadline after this step. A deadline is allowed to be earlier than
@@ -121,16 +205,35 @@ impl Step {
 
     fn bytes(&self) -> usize {
         let request = match &self.call {
-            Call::Advance | Call::Tick => 0,
-            Call::Command(request) | Call::LastCommand(request) | Call::Query(request) => {
-                request.len()
-            }
+            Call::Command(request, _) | Call::Query(request) => request.len(),
+            _ => 0,
         };
+        let events = self.effects.events.iter().map(|(topic, it)| topic.len() + it.len());
         size_of::<Self>()
             + request
+            + events.sum::<usize>()
             + self.reply.len()
             + self.checkpoint.as_ref().map_or(0, Vec::len)
     }
+}
+
+fn compare_effects(there: &Effects, here: &Effects) -> Result<(), String> {
+    let (what, there, here) = if there.events != here.events {
+        let same = there.events.iter().zip(&here.events).take_while(|(a, b)| a == b).count();
+        let show = |effects: &Effects| match effects.events.get(same) {
+            Some((topic, payload)) => format!("\"{}\" to {topic:?}", payload.escape_ascii()),
+            None => "nothing more".into(),
+        };
+        ("emitted", show(there), show(here))
+    } else if there.sessions != here.sessions {
+        ("asked for", format!("{:?}", there.sessions), format!("{:?}", here.sessions))
+    } else {
+        return Ok(());
+    };
+    Err(format!(
+        "not deterministic: one replica {what} {there}, another {here}; check for hash map \
+         iteration order, clocks, random numbers, and state that checkpoints omit"
+    ))
 }
 
 /// A stretch of a history with its own command mix and its own rate of time.
@@ -177,26 +280,41 @@ impl Phase {
 pub(crate) struct History {
     pub(crate) plan: Plan,
     pub(crate) steps: Vec<Step>,
+}
+
+/// What follows a call within its step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Then {
+    Nothing,
+    EndSlot,
+    EndSlotAndSave,
+}
+
+/// A history that is being recorded.
+struct Recording<'a, M> {
+    history: History,
+    workload: &'a Workload,
+    machine: &'a mut M,
+    sessions: Sessions<'a>,
+    /// What the state machine has asked for in this slot.
+    requests: Vec<SessionRequest>,
+    topics: Topics,
     bytes: usize,
 }
 
-impl History {
-    /// Generates commands and queries, and runs them on the first replica.
-    pub(crate) fn record<M: Recorder>(
-        workload: &Workload,
-        machine: &mut M,
-        plan: Plan,
-    ) -> Result<Self, String> {
+impl<M: Recorder> Recording<'_, M> {
+    fn run(&mut self) -> Result<(), String> {
+        let plan = self.history.plan;
         let random = &mut Rng::with_seed(hash(plan.seed));
-        let mut requests = (workload.requests)();
-        let mut history = Self { plan, steps: Vec::new(), bytes: 0 };
+        let mut requests = (self.workload.requests)();
+        let (save_points, queries_per_save) = self.machine.saves();
 
         let mut probes = Probes::default();
         let mut phase = Phase::draw(plan, random);
-        let (version, newest) = machine.versions().into_inner();
+        let (version, newest) = self.machine.versions().into_inner();
         let mut context =
             Context { slot: Slot(1), time_ms: START_MS, version, reply_bytes_max: REPLY_BYTES_MAX };
-        history.append(machine, context, Call::Advance, false)?;
+        self.append(context, Call::Advance, Then::Nothing)?;
         let mut shares_slot = false;
         for remaining in (0..plan.commands).rev() {
             // The versions become active early, so that most commands run under the newest one.
@@ -208,20 +326,22 @@ impl History {
                 phase = Phase::draw(plan, random);
             }
 
-            let command = phase.command(&*requests, workload.kind_bytes, random);
-            let is_last = remaining == 0 || history.bytes >= HISTORY_BYTES_MAX;
-            let saves = is_last || random.usize(..plan.commands) < M::SAVES;
+            let command = phase.command(&*requests, self.workload.kind_bytes, random);
+            let is_last = remaining == 0 || self.bytes >= HISTORY_BYTES_MAX;
+            let saves = is_last || random.usize(..plan.commands) < save_points;
             // A quarter of the commands share their slot with the next one. As in a cluster,
             // checkpoints and queries see only the state after a whole slot.
             shares_slot = !saves && random.u8(..4) == 0;
-            let call = if shares_slot { Call::Command } else { Call::LastCommand };
-            let step = history.append(machine, context, call(command.clone()), saves)?;
-            requests.on_reply(&command, &step.reply);
-            if saves {
-                for _ in 0..M::QUERIES_PER_SAVE {
-                    let query = Call::Query(requests.query(random.u64(..)));
-                    history.append(machine, context, query, false)?;
-                }
+            let then = match (shares_slot, saves) {
+                (true, _) => Then::Nothing,
+                (false, false) => Then::EndSlot,
+                (false, true) => Then::EndSlotAndSave,
+            };
+            let call = Call::Command(command.clone(), self.draw_sender());
+            requests.on_reply(&command, &self.append(context, call, then)?.reply);
+            let queries = if saves { queries_per_save } else { 0 };
+            for _ in 0..queries {
+                self.append(context, Call::Query(requests.query(random.u64(..))), Then::Nothing)?;
             }
             if is_last {
                 break;
@@ -231,8 +351,7 @@ impl History {
                 continue;
             }
             if random.u8(..COMMANDS_PER_QUERY) == 0 {
-                let query = Call::Query(requests.query(random.u64(..)));
-                history.append(machine, context, query, false)?;
+                self.append(context, Call::Query(requests.query(random.u64(..))), Then::Nothing)?;
             }
             context.slot.0 += 1;
             let interval_ms = phase.interval_ms(random);
@@ -242,56 +361,115 @@ impl History {
                     format!("slot {}, at {} ms: {problem}", context.slot, context.time_ms)
                 };
                 let answers = probes
-                    .before_advance(machine, &context, interval_ms, &*requests)
+                    .before_advance(self.machine, &context, interval_ms, &*requests)
                     .map_err(at)?;
-                history.append(machine, context, Call::Advance, false)?;
-                answers.check_unchanged(machine, &context).map_err(at)?;
+                self.append(context, Call::Advance, Then::Nothing)?;
+                answers.check_unchanged(self.machine, &context).map_err(at)?;
             }
         }
-        probes::check_deadline_ends(machine, context)?;
-        Ok(history)
+        probes::check_deadline_ends(self.machine, context)
     }
 
-    /// Makes a call on the first replica. If `saves` is set, saves the state afterwards.
-    fn append(
-        &mut self,
-        machine: &mut impl Recorder,
-        context: Context,
-        call: Call,
-        saves: bool,
-    ) -> Result<&Step, String> {
+    /// A session that the state machine has ended sends nothing more, even in the same slot.
+    fn draw_sender(&mut self) -> Option<SessionInfo> {
+        let sender = self.sessions.draw_sender()?;
+        let end = SessionRequest::End { name: sender.name().into() };
+        (!self.requests.contains(&end)).then_some(sender)
+    }
+
+    /// Makes a call on the first replica.
+    fn append(&mut self, context: Context, call: Call, then: Then) -> Result<&Step, String> {
         let mut step = Step {
             context,
             call,
+            ending: Vec::new(),
             reply: BytesMut::new(),
+            effects: Effects::default(),
             deadline_ms: None,
-            saves,
+            saves: then == Then::EndSlotAndSave,
             checkpoint: None,
         };
-        step.reply =
-            machine.call(&context, &step.call).map_err(|problem| self.at(&step, &problem))?;
-        step.deadline_ms = machine.deadline_ms().map_err(|problem| self.at(&step, &problem))?;
-        if saves {
-            let saved = machine.save(self.steps.len());
-            step.checkpoint = saved.map_err(|problem| self.at(&step, &problem))?;
-        }
-        if self.plan.trace {
-            println!("history: {}: \"{}\"", self.name(&step), step.reply.escape_ascii());
-        }
+        self.complete(&mut step, then).map_err(|problem| self.history.at(&step, &problem))?;
         self.bytes += step.bytes();
-        Ok(self.steps.push_mut(step))
+        Ok(self.history.steps.push_mut(step))
+    }
+
+    fn complete(&mut self, step: &mut Step, then: Then) -> Result<(), String> {
+        step.reply = step.call.make(self.machine, &step.context, &mut step.effects)?;
+        self.requests.extend_from_slice(&step.effects.sessions);
+        if then != Then::Nothing {
+            step.end_slot(self.machine, &mut self.sessions, &std::mem::take(&mut self.requests))?;
+        }
+        step.deadline_ms = self.machine.deadline_ms()?;
+        if step.saves {
+            step.checkpoint = self.machine.save(self.history.steps.len())?;
+        }
+        if self.history.plan.trace {
+            println!("history: {}: \"{}\"", self.history.name(step), step.reply.escape_ascii());
+            for (topic, payload) in &step.effects.events {
+                println!("history: event of {topic:?}: \"{}\"", payload.escape_ascii());
+            }
+        }
+
+        if self.workload.invariants.is_empty() {
+            return Ok(());
+        }
+        for (topic, payload) in &step.effects.events {
+            self.topics.entry(topic.clone()).or_default().push(payload.clone());
+        }
+        let is_due = step.saves || then == Then::EndSlot && step.context.slot.0 <= CHECKED_SLOTS;
+        if is_due { self.check_invariants(step.context) } else { Ok(()) }
+    }
+
+    fn check_invariants(&mut self, context: Context) -> Result<(), String> {
+        let (sessions, topics) = (self.sessions.open(), &self.topics);
+        let machine = RefCell::new(&mut *self.machine as &mut dyn Recorder);
+        let observed = Observed { machine, context, sessions, topics };
+        attempt(|| self.workload.invariants.iter().for_each(|invariant| invariant(&observed)))
+            .map_err(|panic| format!("an invariant does not hold after this slot: {panic}"))
+    }
+}
+
+impl History {
+    /// Generates commands and queries, and runs them on the first replica.
+    pub(crate) fn record(
+        workload: &Workload,
+        machine: &mut impl Recorder,
+        plan: Plan,
+    ) -> Result<Self, String> {
+        let mut recording = Recording {
+            history: Self { plan, steps: Vec::new() },
+            workload,
+            machine,
+            sessions: Sessions::new(&workload.session_names, plan.seed),
+            requests: Vec::new(),
+            topics: Topics::new(),
+            bytes: 0,
+        };
+        recording.run()?;
+        Ok(recording.history)
     }
 
     /// Describes a step's slot and call for an error message.
     pub(crate) fn name(&self, step: &Step) -> String {
-        let Context { slot, time_ms, .. } = step.context;
-        match &step.call {
-            Call::Advance | Call::Tick => format!("slot {}, `advance` to {time_ms} ms", slot.0),
-            Call::Command(command) | Call::LastCommand(command) => {
-                format!("slot {}, command {}", slot.0, (self.plan.describe)(command))
+        let Context { slot: Slot(slot), time_ms, .. } = step.context;
+        let describe = self.plan.describe;
+        let mut name = match &step.call {
+            Call::Command(command, None) => format!("slot {slot}, command {}", describe(command)),
+            Call::Command(command, Some(session)) => {
+                format!("slot {slot}, command {} of {:?}", describe(command), session.name())
             }
-            Call::Query(query) => format!("slot {}, query \"{}\"", slot.0, query.escape_ascii()),
+            Call::Query(query) => format!("slot {slot}, query \"{}\"", query.escape_ascii()),
+            _ => format!("slot {slot}, `advance` to {time_ms} ms"),
+        };
+        for call in step.ending.iter().take(NAMED_CALLBACKS_MAX) {
+            name += &match call {
+                Call::Opened(it) => format!(", then {:?} opens", it.name()),
+                Call::Ended(it, why) => format!(", then {:?} ends ({why:?})", it.name()),
+                _ => continue,
+            };
         }
+        name
     }
 
     pub(crate) fn at(&self, step: &Step, problem: &str) -> String {

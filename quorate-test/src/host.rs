@@ -13,9 +13,10 @@
 //! has to be installed and preloaded, and doesn't cover environment variables.
 
 use crate::Rng;
+use crate::workload::Subject;
+use quorate::session::{Ended, SessionInfo};
 use quorate::{AnyView, BytesMut, CheckpointView, Context, StateMachine};
 use quorate_interpose::{Settings, System};
-use quorate_replica::AnyStateMachine;
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher, RandomState};
 use std::io::{self, Read};
@@ -196,7 +197,7 @@ impl Host {
     }
 
     /// Creates a state machine whose methods all run on this host.
-    pub(crate) fn start(self, create: impl FnOnce() -> Box<dyn AnyStateMachine>) -> HostedMachine {
+    pub(crate) fn start(self, create: impl FnOnce() -> Box<dyn Subject>) -> HostedMachine {
         let inner = self.enter(create);
         HostedMachine { version: *inner.methods().versions().start(), inner, host: Arc::new(self) }
     }
@@ -227,7 +228,7 @@ pub(crate) fn on_new_thread<R: Send>(seed: u64, run: impl FnOnce() -> R + Send) 
 
 /// A state machine whose methods run on a host.
 pub(crate) struct HostedMachine {
-    inner: Box<dyn AnyStateMachine>,
+    pub(crate) inner: Box<dyn Subject>,
     host: Arc<Host>,
     /// The application version of the last step of a history.
     pub(crate) version: u32,
@@ -262,6 +263,14 @@ impl StateMachine for HostedMachine {
 
     fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
         self.host.enter(|| self.inner.methods_mut().enter_new_cluster(context))
+    }
+
+    fn session_opened(&mut self, context: &Context, session: &SessionInfo) -> io::Result<()> {
+        self.host.enter(|| self.inner.methods_mut().session_opened(context, session))
+    }
+
+    fn session_ended(&mut self, context: &Context, it: &SessionInfo, why: Ended) -> io::Result<()> {
+        self.host.enter(|| self.inner.methods_mut().session_ended(context, it, why))
     }
 
     fn checkpoint(&self, version: u32) -> Option<CheckpointView> {

@@ -8,11 +8,13 @@ use crate::workload::{Create, Workload};
 use quorate::{BytesMut, Context};
 use quorate_replica::StateMachine;
 use quorate_simulator::{attempt, serialize};
+use std::any::Any;
 use std::ops::RangeInclusive;
 
 impl Recorder for HostedMachine {
-    const SAVES: usize = 12;
-    const QUERIES_PER_SAVE: usize = 0;
+    fn saves(&self) -> (usize, usize) {
+        (12, 0)
+    }
 
     fn versions(&self) -> RangeInclusive<u32> {
         StateMachine::versions(self)
@@ -21,22 +23,26 @@ impl Recorder for HostedMachine {
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String> {
         self.version = context.version;
         let mut reply = BytesMut::new();
-        let outcome = attempt(|| {
-            match call {
-                Call::Advance | Call::Tick => self.advance(context)?,
-                Call::Command(command) | Call::LastCommand(command) => {
-                    self.apply(context, command, &mut reply)
-                }
-                Call::Query(query) => self.query(context, query, &mut reply),
+        let outcome = attempt(|| match call {
+            Call::Advance => self.advance(context),
+            Call::Command(command, _) => {
+                self.apply(context, command, &mut reply);
+                Ok(())
             }
-            if matches!(call, Call::Tick | Call::LastCommand(_)) {
-                self.end_batch(context)?;
+            Call::Opened(session) => self.session_opened(context, session),
+            Call::Ended(session, why) => self.session_ended(context, session, *why),
+            Call::EndBatch => self.end_batch(context),
+            Call::Query(query) => {
+                self.query(context, query, &mut reply);
+                Ok(())
             }
-            std::io::Result::Ok(reply)
         });
-        outcome
-            .map_err(|panic| format!("panic: {panic}"))?
-            .map_err(|error| format!("error: {error}"))
+        outcome.map_err(|it| format!("panic: {it}"))?.map_err(|it| format!("error: {it}"))?;
+        Ok(reply)
+    }
+
+    fn in_memory(&self) -> Option<&dyn Any> {
+        Some(&*self.inner)
     }
 
     fn deadline_ms(&self) -> Result<Option<u64>, String> {
@@ -154,7 +160,7 @@ impl<'a> Replays<'a> {
                 }
 
                 let at = |problem: String| self.history.at(step, &problem);
-                let reply = machine.call(&step.context, &step.call).map_err(at)?;
+                let reply = step.replay(&mut machine).map_err(at)?;
                 inspect(index, &machine, &reply).map_err(at)?;
                 if let Some(image) = &step.checkpoint
                     && replica == Replica::Restarting

@@ -52,6 +52,61 @@
 //!
 //! If your state machine has its own storage, see [`Simulation::durable`].
 //!
+//! # Sessions and events
+//!
+//! [`Simulation::sessions`] sends the commands through named sessions that are closed, fenced and
+//! left to expire. [`Simulation::subscribe`] adds subscribers. An
+//! [invariant](Simulation::invariant) compares the state with the open sessions and the events:
+//!
+//! ```
+//! use quorate::session::{Ended, SessionInfo};
+//! use quorate::{TypedContext, TypedStateMachine};
+//! use quorate_test::Simulation;
+//! use serde::{Deserialize, Serialize};
+//!
+//! /// The ID of the session that leads.
+//! #[derive(Clone, Default, Serialize, Deserialize)]
+//! struct Election(Option<u64>);
+//!
+//! impl TypedStateMachine for Election {
+//!     type Command = ();
+//!     type Reply = ();
+//!     type Query = ();
+//!     type Answer = Option<u64>;
+//!
+//!     fn apply(&mut self, context: &TypedContext<Self>, (): ()) {
+//!         if let (None, Some(session)) = (self.0, context.session()) {
+//!             self.0 = Some(session.id());
+//!             context.emit("leader", &self.0);
+//!         }
+//!     }
+//!     fn query(&self, _: &TypedContext<Self>, (): ()) -> Option<u64> {
+//!         self.0
+//!     }
+//!     fn session_ended(
+//!         &mut self,
+//!         context: &TypedContext<Self>,
+//!         session: &SessionInfo,
+//!         _: Ended,
+//!     ) -> std::io::Result<()> {
+//!         if self.0.take_if(|id| *id == session.id()).is_some() {
+//!             context.emit("leader", &self.0);
+//!         }
+//!         Ok(())
+//!     }
+//! }
+//!
+//! Simulation::typed(Election::default, |_, _| (), |_, _| ())
+//!     .sessions(["east", "west"])
+//!     .subscribe(["leader"])
+//!     .invariant(|observed| {
+//!         let Election(leader) = observed.state();
+//!         assert!(leader.is_none_or(|id| observed.sessions().iter().any(|it| it.id() == id)));
+//!         assert_eq!(observed.typed_events::<Option<u64>>("leader").pop().flatten(), leader);
+//!     })
+//!     .run(0..2);
+//! ```
+//!
 //! # What a seed runs
 //!
 //! 1. **A history.** One replica executes a long sequence of commands. Two others replay it, and
@@ -73,6 +128,10 @@
 //!
 //! - Two replicas reply differently to a command, or end up in different states. They apply the
 //!   command at different times, and some do so after restarting from the log or from a checkpoint.
+//! - Two replicas emit different events, or keep or end different sessions.
+//! - An [invariant](Simulation::invariant) panics.
+//! - The commands of a session don't take effect as an unbroken prefix, or a subscriber misses or
+//!   repeats an event.
 //! - Restoring a checkpoint doesn't reproduce the state that it was taken from.
 //! - Two replicas in the same state give different answers to a query.
 //! - A query changes the state.
@@ -92,8 +151,8 @@
 //! - **A wrong reply that every replica agrees on.** Use assertions to check your invariants.
 //! - **Anything that your generators never reach,** such as a rare value, a request larger than
 //!   [`REQUEST_BYTES_MAX`], or a bug that takes more commands than
-//!   [`Simulation::history_commands_max`]. A history also ends once its replies and checkpoints add
-//!   up to 64 MiB.
+//!   [`Simulation::history_commands_max`]. A history also ends once its replies, events and
+//!   checkpoints add up to 64 MiB.
 //! - **Bugs in `view` and `enter_new_cluster`.** These methods are never called.
 //! - **Dependence on other properties of the host:** files, the working directory, the network, the
 //!   host name, the number of cores, the CPU type and its time stamp counter, `std::env::vars`, and
@@ -146,11 +205,14 @@ mod durable;
 mod history;
 mod host;
 mod in_memory;
+mod observed;
 mod probes;
+mod sessions;
 mod storage;
 mod workload;
 
 pub use fastrand::Rng;
+pub use observed::Observed;
 
 use history::Plan;
 use host::{Hosts, on_new_thread};
@@ -180,7 +242,7 @@ const SEED_VARIABLE: &str = "QUORATE_SEED";
 #[derive(Clone)]
 pub struct Simulation {
     machine: Machine,
-    workload: Arc<Workload>,
+    workload: Workload,
     history_commands_max: usize,
     describe: Describer,
     same_variables: BTreeSet<String>,
@@ -325,20 +387,62 @@ impl Simulation {
         kind_bytes: usize,
     ) -> Self {
         let workload = Workload {
-            requests: Box::new(move || {
+            requests: Arc::new(move || {
                 let command = Arc::clone(&command);
                 let query = Arc::clone(&query);
                 Box::new(Generators { command, query, decode, done: Vec::new() })
             }),
             kind_bytes,
+            session_names: Vec::new(),
+            topics: Vec::new(),
+            invariants: Vec::new(),
         };
         Self {
             machine,
-            workload: Arc::new(workload),
+            workload,
             history_commands_max: 100_000,
             describe: quorate_simulator::show_bytes,
             same_variables: BTreeSet::new(),
         }
+    }
+
+    /// Lets clients send most commands through [named sessions](quorate::Session) with these
+    /// names. They close their sessions, die and leave them to expire, and fence each other.
+    ///
+    /// About a tenth of the commands still come from outside a session, as any client can send
+    /// such commands. Some sessions have a made-up principal, and the others have none.
+    ///
+    /// # Panics
+    /// Panics if a name is empty or has more than 256 bytes.
+    #[must_use]
+    pub fn sessions(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.workload.session_names.extend(names.into_iter().map(Into::into));
+        for name in &self.workload.session_names {
+            assert!((1..=256).contains(&name.len()), "a session's name needs 1 to 256 bytes");
+        }
+        self
+    }
+
+    /// Adds subscribers of these topics to the simulated cluster. They stall, restart, and resume
+    /// from their stored positions on other replicas. Each must receive every event once and in
+    /// order, unless it is rightly told that it has fallen too far behind.
+    ///
+    /// The events of all topics are compared between replicas, with or without subscribers.
+    #[must_use]
+    pub fn subscribe(mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.workload.topics.extend(topics.into_iter().map(Into::into));
+        self
+    }
+
+    /// Adds a check that panics if the state, the open sessions and the events so far don't agree.
+    /// See the [crate documentation](crate#sessions-and-events) for an example.
+    ///
+    /// It runs on the replica that records a history: after each of the first 1,000 slots, and then
+    /// after each checkpoint or commit.
+    #[must_use]
+    pub fn invariant(mut self, check: impl Fn(&Observed<'_>) + Send + Sync + 'static) -> Self {
+        self.workload.invariants.push(Arc::new(check));
+        self
     }
 
     /// Sets the number of commands in the longest history. The default is 100,000, and shorter
@@ -449,6 +553,7 @@ impl Simulation {
         let Plan { seed, trace, .. } = plan;
         let deployment = Arc::new(Deployment {
             create: Arc::clone(create),
+            workload: self.workload.clone(),
             hosts: hosts.clone(),
             describe: self.describe,
             random: Mutex::new(Rng::with_seed(seed)),

@@ -6,7 +6,7 @@
 
 use crate::history::{Call, Recorder};
 use crate::host::hash;
-use quorate::{BytesMut, Context};
+use quorate::{BytesMut, Context, Effects};
 use quorate_simulator::Requests;
 
 /// Maximum number of time jumps that we check per history. Each check serializes the state twice.
@@ -110,8 +110,10 @@ pub(crate) fn check_deadline_ends(
     for _ in 0..TICKS_MAX {
         context.slot.0 += 1;
         context.time_ms = deadline_ms.max(context.time_ms + TICK_MS);
-        let advanced = machine.call(&context, &Call::Tick);
-        advanced.map_err(|problem| format!("`advance` to {} ms: {problem}", context.time_ms))?;
+        for call in [Call::Advance, Call::EndBatch] {
+            call.make(machine, &context, &mut Effects::default())
+                .map_err(|problem| format!("`advance` to {} ms: {problem}", context.time_ms))?;
+        }
         if machine.deadline_ms()? != Some(deadline_ms) {
             return Ok(());
         }

@@ -8,6 +8,7 @@ use quorate::durable::{Snapshot, SnapshotFile};
 use quorate::{BytesMut, Context};
 use quorate_replica::{DurableStateMachine, Syncer, pack_files, unpack_files};
 use quorate_simulator::attempt;
+use std::any::Any;
 use std::io::{self, Read};
 use std::num::NonZeroU64;
 use std::ops::RangeInclusive;
@@ -216,8 +217,9 @@ impl Drop for Storage<'_> {
 }
 
 impl Recorder for Storage<'_> {
-    const SAVES: usize = 24;
-    const QUERIES_PER_SAVE: usize = 16;
+    fn saves(&self) -> (usize, usize) {
+        (24, 16)
+    }
 
     fn versions(&self) -> RangeInclusive<u32> {
         self.machine.as_ref().expect(IS_OPEN).versions()
@@ -226,23 +228,28 @@ impl Recorder for Storage<'_> {
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String> {
         let machine = self.machine.as_deref_mut().expect(IS_OPEN);
         let name = match call {
-            Call::Advance | Call::Tick => "advance",
-            Call::Command(_) | Call::LastCommand(_) => "apply",
+            Call::Advance => "advance",
+            Call::Command(..) => "apply",
+            Call::Opened(_) => "session_opened",
+            Call::Ended(..) => "session_ended",
+            Call::EndBatch => "end_batch",
             Call::Query(_) => "query",
         };
         let mut reply = BytesMut::new();
         let run = || match call {
             Call::Advance => machine.advance(context),
-            Call::Tick => machine.advance(context).and_then(|()| machine.end_batch(context)),
-            Call::Command(command) => machine.apply(context, command, &mut reply),
-            Call::LastCommand(command) => {
-                machine.apply(context, command, &mut reply)?;
-                machine.end_batch(context)
-            }
+            Call::Command(command, _) => machine.apply(context, command, &mut reply),
+            Call::Opened(session) => machine.session_opened(context, session),
+            Call::Ended(session, why) => machine.session_ended(context, session, *why),
+            Call::EndBatch => machine.end_batch(context),
             Call::Query(query) => machine.query(context, query, &mut reply),
         };
         checked(name, || self.host.enter_at(context.time_ms, run))?;
         Ok(reply)
+    }
+
+    fn in_memory(&self) -> Option<&dyn Any> {
+        None
     }
 
     fn deadline_ms(&self) -> Result<Option<u64>, String> {

@@ -1,16 +1,23 @@
 //! Type-erased forms of a test's state machine ([`Machine`]) and generators ([`Workload`]).
 
 use crate::host::{Hosts, lock};
+use crate::observed::Invariant;
 use crate::{REPLIES_MAX, REQUEST_BYTES_MAX, Rng};
 use quorate::Describer;
 use quorate_replica::{AnyStateMachine, DurableStateMachine};
 use quorate_simulator::{Application, Requests};
+use std::any::Any;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+/// A state machine in memory, whose type an invariant can recover.
+pub(crate) trait Subject: AnyStateMachine + Any {}
+
+impl<S: AnyStateMachine> Subject for S {}
+
 /// Creates the initial state of a replica.
-pub(crate) type Create = dyn Fn() -> Box<dyn AnyStateMachine> + Send + Sync;
+pub(crate) type Create = dyn Fn() -> Box<dyn Subject> + Send + Sync;
 
 /// Opens the storage of a replica in a directory.
 pub(crate) type Open = dyn Fn(&Path) -> io::Result<Box<dyn DurableStateMachine>> + Send + Sync;
@@ -30,12 +37,16 @@ impl Machine {
     }
 }
 
-/// The generators of a [`Simulation`](crate::Simulation).
+/// What the clients of a [`Simulation`](crate::Simulation) do, and what they expect.
+#[derive(Clone)]
 pub(crate) struct Workload {
     /// Creates fresh generators that have not seen any replies.
-    pub(crate) requests: Box<dyn Fn() -> Box<dyn Requests> + Send + Sync>,
+    pub(crate) requests: Arc<dyn Fn() -> Box<dyn Requests> + Send + Sync>,
     /// Length of the prefix of a command that determines its kind, for example its enum variant.
     pub(crate) kind_bytes: usize,
+    pub(crate) session_names: Vec<String>,
+    pub(crate) topics: Vec<String>,
+    pub(crate) invariants: Vec<Invariant>,
 }
 
 /// Generates an encoded request, given the most recent commands and their replies.
@@ -87,6 +98,7 @@ impl<C, R> Requests for Generators<C, R> {
 /// starts.
 pub(crate) struct Deployment {
     pub(crate) create: Arc<Create>,
+    pub(crate) workload: Workload,
     pub(crate) hosts: Hosts,
     pub(crate) describe: Describer,
     pub(crate) random: Mutex<Rng>,
@@ -100,5 +112,13 @@ impl Application for Deployment {
 
     fn describer(&self) -> Describer {
         self.describe
+    }
+
+    fn session_names(&self) -> &[String] {
+        &self.workload.session_names
+    }
+
+    fn topics(&self) -> &[String] {
+        &self.workload.topics
     }
 }

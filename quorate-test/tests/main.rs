@@ -7,3 +7,4 @@ mod deadlines;
 mod durable;
 mod generators;
 mod planted;
+mod sessions;
