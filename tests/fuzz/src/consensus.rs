@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::batch::{
-    CONTROL_SESSION, Group, GroupHeader, SessionCommand, groups_are_whole, put_item, take_group,
-    take_item,
+    CONTROL_SESSION, Group, GroupHeader, OpenNamed, SessionCommand, groups_are_whole, put_item,
+    take_group, take_item,
 };
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
@@ -12,8 +12,14 @@ use quorate_consensus::{
 
 /// Decodes groups as forwarded by a peer and applies them to a session table.
 pub fn batch_groups(data: &[u8]) {
+    let mut extended = SessionTable::new();
+    extended.extend();
+    apply_groups(data, SessionTable::new());
+    apply_groups(data, extended);
+}
+
+fn apply_groups(data: &[u8], mut table: SessionTable) {
     let whole = groups_are_whole(data);
-    let mut table = SessionTable::new();
     let mut rest = data;
     let mut slot = Slot::ZERO;
     let mut taken = 0;
@@ -33,6 +39,11 @@ pub fn batch_groups(data: &[u8]) {
         let item = take_item(&mut encoded).expect("an encoded command is an item");
         assert_eq!((item, SessionCommand::decode(item)), (data, Some(command)));
     }
+    if let Some(open) = OpenNamed::decode(data) {
+        let mut out = BytesMut::new();
+        open.encode(&mut out);
+        assert_eq!(OpenNamed::decode(&out), Some(open));
+    }
 }
 
 fn apply(table: &mut SessionTable, slot: Slot, group: &Group, whole: bool) {
@@ -42,6 +53,8 @@ fn apply(table: &mut SessionTable, slot: Slot, group: &Group, whole: bool) {
         while let Some(item) = take_item(&mut items) {
             if let Some(command) = SessionCommand::decode(item) {
                 table.control(slot, command);
+            } else if let Some(open) = OpenNamed::decode(item).filter(|_| table.is_extended()) {
+                table.open_named(slot, &open);
             }
         }
         return;
@@ -102,7 +115,21 @@ pub(crate) fn group_seeds() -> Vec<Vec<u8>> {
     let mut far = out.clone();
     put_group(&mut far, (7, u64::MAX), 2, b"\0\0");
     let session = control[1..12].to_vec();
-    vec![out.to_vec(), far.to_vec(), session, b"\x02\x07\0\0\0\0\0\0\0".to_vec()]
+    let open =
+        OpenNamed { session: 7, ttl_ms: 50, after: Slot(1), name: "a", principal: Some("b") };
+    let renewal = SessionCommand::Renew { session: 7, acknowledged_below: 2 }.to_group();
+    let rival = OpenNamed { session: 9, ..open }.to_group();
+    let named = [&open.to_group()[..], &out, &renewal, &rival].concat();
+    let mut opening = BytesMut::new();
+    open.encode(&mut opening);
+    vec![
+        out.to_vec(),
+        far.to_vec(),
+        session,
+        named,
+        opening.to_vec(),
+        b"\x02\x07\0\0\0\0\0\0\0".to_vec(),
+    ]
 }
 
 fn put_group(out: &mut BytesMut, (session, first): (u64, u64), count: u32, commands: &[u8]) {

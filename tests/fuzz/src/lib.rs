@@ -12,6 +12,7 @@
 
 mod admin;
 mod checkpoint;
+mod client;
 mod config;
 mod consensus;
 mod input;
@@ -19,6 +20,7 @@ mod kv;
 mod log;
 mod medium;
 mod mutate;
+mod preamble;
 mod rdma_stream;
 mod regions;
 mod resp;
@@ -27,12 +29,14 @@ mod wire;
 
 pub use admin::admin_port;
 pub use checkpoint::checkpoint;
+pub use client::{client_replies, client_requests};
 pub use config::config;
 pub use consensus::{batch_groups, bootstrap_record};
 pub use input::{Input, put_piece};
 pub use kv::{kv_command, kv_restore, kv_store};
 pub use log::{log_forged, log_recovery};
 pub use mutate::Mutator;
+pub use preamble::checkpoint_image;
 pub use rdma_stream::rdma_stream;
 pub use regions::{ring_reader, row_reader};
 pub use resp::{resp_parser, resp_session};
@@ -55,7 +59,7 @@ pub struct Target {
 const MIB: u64 = 1 << 20;
 
 /// All targets.
-pub const TARGETS: [Target; 18] = [
+pub const TARGETS: [Target; 21] = [
     Target { name: "wire_message", run: wire_message, seeds: wire::seeds, allocation_max: MIB },
     Target {
         name: "ring_reader",
@@ -85,6 +89,18 @@ pub const TARGETS: [Target; 18] = [
         allocation_max: MIB,
     },
     Target { name: "admin_port", run: admin_port, seeds: admin::seeds, allocation_max: 64 * MIB },
+    Target {
+        name: "client_requests",
+        run: client_requests,
+        seeds: client::request_seeds,
+        allocation_max: 4 * MIB,
+    },
+    Target {
+        name: "client_replies",
+        run: client_replies,
+        seeds: client::reply_seeds,
+        allocation_max: 4 * MIB,
+    },
     Target { name: "resp_parser", run: resp_parser, seeds: resp::seeds, allocation_max: 2 * MIB },
     Target {
         name: "resp_session",
@@ -130,6 +146,12 @@ pub const TARGETS: [Target; 18] = [
         run: checkpoint,
         seeds: checkpoint::seeds,
         allocation_max: 64 * MIB,
+    },
+    Target {
+        name: "checkpoint_image",
+        run: checkpoint_image,
+        seeds: preamble::seeds,
+        allocation_max: 16 * MIB,
     },
     Target { name: "config", run: config, seeds: config::seeds, allocation_max: 4 * MIB },
 ];
