@@ -15,6 +15,20 @@
 //! ```
 //!
 //! `quorate log inspect DIR` lists the commands with their positions and times.
+//!
+//! [`Replay::step_through`] shows what each of them did:
+//!
+//! ```no_run
+//! use quorate::replay::{Replay, ReplayError};
+//! use quorate::{Slot, StateMachine};
+//!
+//! fn explain<M: StateMachine + Default + std::fmt::Debug>() -> Result<(), ReplayError> {
+//!     Replay::step_through("/var/lib/counter", M::default(), Slot(810)..=Slot(815), |step| {
+//!         println!("{} {:?} {:?} {:?}", step.slot, step.call, step.events, step.machine);
+//!     })?;
+//!     Ok(())
+//! }
+//! ```
 
 use crate::AnyStateMachine;
 use std::path::{Path, PathBuf};
@@ -22,7 +36,7 @@ use std::path::{Path, PathBuf};
 pub use quorate_consensus::ValueKind;
 #[doc(hidden)]
 pub use quorate_replica::HistoryStart;
-pub use quorate_replica::{Replay, ReplayError, Replayed, Target};
+pub use quorate_replica::{Call, Emitted, Replay, ReplayError, Replayed, Step, Target};
 
 /// A state in the history of a data directory. The directory is only read, and unless you merge
 /// others, its replica may keep running.
@@ -115,5 +129,17 @@ impl PointInTime {
         crate::backup::write_file(path, |file| replay.backup(file))
             .map_err(|source| ReplayError::Export { path: path.into(), source })?;
         Ok(replay)
+    }
+}
+
+#[cfg(feature = "typed")]
+impl<M: crate::TypedStateMachine> crate::Typed<M> {
+    /// Decodes the command of a step, and its reply. Returns `None` for any other call, and for a
+    /// command that was rejected without reaching `M`. Use [`decode`](crate::typed::decode) for the
+    /// events.
+    #[must_use]
+    pub fn decode_step(step: &Step<'_, Self>) -> Option<(M::Command, M::Reply)> {
+        let Call::Command { command, reply, .. } = step.call else { return None };
+        Some((Self::decode_command(command)?, Self::decode_reply(reply).ok()?))
     }
 }

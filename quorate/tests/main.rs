@@ -21,6 +21,8 @@ mod optional_methods;
 mod panic;
 mod passive;
 mod recovery;
+#[cfg(feature = "typed")]
+mod replay;
 mod sessions;
 mod storage;
 mod tcp;

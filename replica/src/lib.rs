@@ -73,7 +73,7 @@ pub use identity::{ApplicationIdentity, ApplicationMismatch, MachineKind};
 pub use logging::replica_span;
 pub use node::{GROUPS_MAX, Node, NodeError, Task, Turn, needed_log};
 pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
-pub use offline::replay::{HistoryStart, Replay, Replayed, Target};
+pub use offline::replay::{Emitted, HistoryStart, Replay, Replayed, Step, Target};
 pub use offline::replay_error::ReplayError;
 pub use offline::restore::{
     RestoreError, RestoredBackup, check_backup, identify_backup, import, restore, restore_into,
@@ -85,6 +85,7 @@ pub use options::{
     SPIN, UnstableOptions,
 };
 pub use random::random;
+pub use state::call::Call;
 pub use state::callback::Callback;
 pub use state::durable::{Durable, DurableStateMachine, Snapshot, Syncer};
 pub use state::files::{ReceivedFiles, SnapshotFile, pack_files, unpack_files};

@@ -123,6 +123,11 @@ impl EventStore {
         self.with(|index, _| index.bytes_max = index.bytes_max.max(index.retained.bytes()));
     }
 
+    /// The era that a subscriber would get with its next event.
+    pub(crate) fn era(&self) -> u64 {
+        self.with(|index, _| index.retained.era().unwrap_or_default())
+    }
+
     /// The events from now on belong to the history that `id` identifies (rule F3).
     pub(crate) fn begin_era(&self, id: u64) {
         self.with(|index, woken| {

@@ -3,6 +3,8 @@
 //! A replay does the same as a restart (rule K7): it restores the newest valid checkpoint at or
 //! below the target slot, and applies the log from there. It never modifies the directory. You can
 //! write the result as a backup, which gives you a point-in-time restore.
+//! [`Replay::step_through`] starts from a checkpoint before a range of slots instead, and shows
+//! each call to the state machine within that range.
 //!
 //! A log only learns that a slot is committed from a later record, so the newest acknowledged
 //! writes are among the slots that are merely accepted. A replay to the end includes those, as a
@@ -13,22 +15,31 @@
 //! trims the part being read, or if the target is at the very end of the log, but it never produces
 //! a wrong state.
 
+mod contents;
+mod cut;
+mod step;
+
+pub use contents::HistoryStart;
+pub use step::{Emitted, Step};
+
 use super::recovery::MergedEnd;
 use super::replay_error::ReplayError;
-use crate::checkpoint::{self, Head, Source, read_head, read_preamble};
+use crate::checkpoint::{self, Head, Source, read_preamble};
 use crate::identity::stored::check_log;
-use crate::state::replicated_state::{AppliedCommands, Outcomes, ReplicatedState, is_supported};
+use crate::state::replicated_state::{ReplicatedState, is_supported};
 use crate::state::state_machine::AnyStateMachine;
 use bytes::BytesMut;
-use quorate_consensus::batch::{
-    BATCH_HEADER_BYTES, CONTROL_SESSION, Group, GroupHeader, take_group, take_item,
-};
+use contents::Contents;
+use cut::{Cut, cut_batch, executes};
 use quorate_consensus::{
-    Ballot, BootstrapRecord, Entry, NodeId, PROTOCOL_NEWEST, Slot, Value, ValueKind,
+    Ballot, BootstrapRecord, Entry, NodeId, PROTOCOL_NEWEST, Slot, Stamp, Value, ValueKind,
 };
 use quorate_pmem_log::{BlockSink, Checkpoint, CheckpointStore, LogError, LogReader};
 use std::io::{self, BufReader, Write};
+use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use step::{OnStep, SlotObserver};
 
 /// Payload bytes per read of the log.
 const READ_BYTES: usize = 4 << 20;
@@ -55,43 +66,6 @@ pub enum Target {
         /// The command's number among the client commands in that slot, starting at 1.
         number: u32,
     },
-}
-
-/// The earliest state that a replay of a directory can reach.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct HistoryStart {
-    /// Its slot; 0 for the empty state.
-    pub slot: Slot,
-    /// Its replicated time, in milliseconds since 1970.
-    pub time_ms: u64,
-    /// How far replicated time is behind the log's timestamps at that slot (rule T6).
-    pub set_back_ms: u64,
-}
-
-impl HistoryStart {
-    /// Finds the oldest state from which the log continues without a gap, or `None` if there is
-    /// none.
-    ///
-    /// # Errors
-    /// Fails if the checkpoints cannot be listed.
-    pub fn of(log: &LogReader) -> Result<Option<Self>, ReplayError> {
-        let store = log.checkpoints().map_err(ReplayError::Checkpoints)?;
-        let contents = Contents::of(&store, log);
-        let newest = contents.heads.last().map_or(Slot::ZERO, |head| head.id.slot);
-        let checkpoints = contents.heads.iter().map(|head| Self {
-            slot: head.id.slot,
-            time_ms: head.machine_time_ms(),
-            set_back_ms: head.set_back_ms,
-        });
-        // The end of a running replica's log can look corrupt.
-        let is_intact = |from| {
-            log.is_live()
-                || log.first_corrupt_above(from).is_none_or(|corrupted| corrupted > newest)
-        };
-        let is_continued =
-            |start: &Self| start.slot.next() >= contents.first && is_intact(start.slot);
-        Ok(std::iter::once(Self::default()).chain(checkpoints).find(is_continued))
-    }
 }
 
 /// A replayed slot.
@@ -125,6 +99,8 @@ pub struct Replay<M: AnyStateMachine> {
     cut_short: Option<ReplayError>,
     /// The command of [`Target::Before`], once the replay has reached it.
     next_command: Option<Vec<u8>>,
+    /// The first slot whose steps are shown, if any are.
+    first_step: Option<Slot>,
     /// Slot of the checkpoint; 0 without one.
     from: Slot,
     applied: Slot,
@@ -137,109 +113,6 @@ impl<M: AnyStateMachine> std::fmt::Debug for Replay<M> {
     }
 }
 
-/// Counts the applied commands.
-#[derive(Default)]
-struct CommandCount(u64);
-
-impl Outcomes for CommandCount {
-    fn on_applied(&mut self, commands: &AppliedCommands<'_>) {
-        self.0 += u64::from(commands.count);
-    }
-}
-
-/// What a directory contains.
-struct Contents<'a> {
-    /// Valid checkpoints, the oldest first.
-    checkpoints: Vec<Checkpoint>,
-    /// Their heads.
-    heads: Vec<Head>,
-    /// First slot of the log that may be used.
-    first: Slot,
-    /// Newest slot that is known to be chosen, whether or not a replay can reach it.
-    chosen: Slot,
-    /// The last slot of the log that a replay may use.
-    usable: Slot,
-    log: &'a LogReader,
-}
-
-impl<'a> Contents<'a> {
-    fn of(store: &CheckpointStore, log: &'a LogReader) -> Self {
-        let is_valid = |found: &&Checkpoint| store.verify(found).is_ok();
-        let with_head =
-            |found: &Checkpoint| Some((*found, read_head(&mut store.reader(found).ok()?).ok()?));
-        let (checkpoints, heads) =
-            store.installed().iter().filter(is_valid).filter_map(with_head).unzip();
-        let recovered = log.recovered();
-        let first = store.log_from().max(recovered.valid_from).max(recovered.first_slot);
-
-        // A checkpoint only covers chosen slots, and only a checkpoint removes slots from the log.
-        // That evidence holds even if the checkpoint is now corrupt or gone.
-        let covered = store.installed().last().map_or(Slot::ZERO, |newest| newest.id.slot);
-        let chosen =
-            recovered.commit_slot.min(recovered.last_slot).max(covered).max(first.previous());
-        let usable = recovered.commit_slot.min(recovered.last_slot);
-        Self { checkpoints, heads, first, chosen, usable, log }
-    }
-
-    /// Makes the slots usable that are accepted but not known to be chosen, and returns the last.
-    fn include_accepted(&mut self) -> Slot {
-        self.usable = self.log.recovered().last_slot;
-        // The end of a running replica's log can look corrupt.
-        if self.log.is_live()
-            && let Some(corrupted) = self.log.first_corrupt_above(self.chosen)
-        {
-            self.usable = self.usable.min(corrupted.previous());
-        }
-        self.usable.max(self.chosen)
-    }
-
-    /// The last slot that a replay can reach from the checkpoint at `from`. As in a restart,
-    /// corruption in slots that the checkpoint covers does not matter.
-    fn last_reachable(&self, from: Slot) -> Slot {
-        if from.next() < self.first {
-            return from;
-        }
-        let last = self.usable.max(from);
-        self.log.first_corrupt_above(from).map_or(last, |corrupted| last.min(corrupted.previous()))
-    }
-
-    /// Checks that the log reaches from the checkpoint at `from` to `to`.
-    fn check_reachable(&self, from: Slot, to: Slot) -> Result<(), ReplayError> {
-        if to > self.chosen.max(self.usable) {
-            let accepted = self.log.recovered().last_slot.max(self.chosen);
-            return Err(ReplayError::NotChosen { asked: to, chosen: self.chosen, accepted });
-        }
-        let missing = self.last_reachable(from).next();
-        if to < missing {
-            return Ok(());
-        }
-
-        let reachable = self.reachable();
-        Err(match missing < self.first {
-            true => ReplayError::Trimmed { asked: to, reachable },
-            false => ReplayError::Missing { asked: to, missing, reachable },
-        })
-    }
-
-    /// Describes the slots that a replay reaches from the empty state or from any checkpoint.
-    fn reachable(&self) -> String {
-        let checkpoints = self.checkpoints.iter().map(|found| found.id.slot);
-        let mut ranges = Vec::new();
-        let mut listed = Slot::ZERO;
-        for from in [Slot::ZERO].into_iter().chain(checkpoints) {
-            let last = self.last_reachable(from);
-            if last > listed {
-                listed = last;
-                ranges.push(match last > from {
-                    true => format!("any slot from {from} to {last}"),
-                    false => from.to_string(),
-                });
-            }
-        }
-        if ranges.is_empty() { "none".to_owned() } else { ranges.join(", ") }
-    }
-}
-
 impl<M: AnyStateMachine> Replay<M> {
     /// Opens the log in `directory` for a replay to `target`. `machine` must be empty, and
     /// configured like the replica's state machine.
@@ -248,7 +121,7 @@ impl<M: AnyStateMachine> Replay<M> {
     /// See [`ReplayError`]. Corruption before the target is an error even for [`Target::End`],
     /// because an earlier state could otherwise be mistaken for the complete one.
     pub fn open(directory: &Path, machine: M, target: Target) -> Result<Self, ReplayError> {
-        Self::open_with(directory, None, machine, target)
+        Self::open_with(directory, None, machine, None, target)
     }
 
     /// Like [`Replay::open`], but a replay to [`Target::End`] or [`Target::Time`] also uses the
@@ -269,13 +142,42 @@ impl<M: AnyStateMachine> Replay<M> {
             Err(_) if others.is_empty() => None,
             merged => merged.map_err(ReplayError::Merge)?,
         };
-        Self::open_with(directory, merged, machine, target)
+        Self::open_with(directory, merged, machine, None, target)
     }
 
+    /// Replays `slots`, and calls `each` after every call that may have changed the state machine:
+    /// for each command, and for timers and sessions. `machine` must be empty, and configured like
+    /// the replica's state machine. Returns the state after the last slot.
+    ///
+    /// A range without a start begins as early as the directory allows, which depends on
+    /// [`NodeOptions::history`](crate::NodeOptions::history). One without an end goes to
+    /// [`Target::End`].
+    ///
+    /// # Errors
+    /// See [`ReplayError`]. [`ReplayError::NotRetained`] says which slots you can ask for.
+    pub fn step_through(
+        directory: impl AsRef<Path>,
+        machine: M,
+        slots: impl RangeBounds<Slot>,
+        mut each: impl FnMut(&Step<'_, M>),
+    ) -> Result<Self, ReplayError> {
+        let target = match slots.end_bound() {
+            Bound::Included(last) => Target::Slot(*last),
+            Bound::Excluded(end) => Target::Slot(Slot(end.0.saturating_sub(1))),
+            Bound::Unbounded => Target::End,
+        };
+        let start = Some(slots.start_bound().cloned());
+        let mut replay = Self::open_with(directory.as_ref(), None, machine, start, target)?;
+        replay.run_with(&mut |_| {}, &mut each)?;
+        Ok(replay)
+    }
+
+    /// `steps` is the start of the range that [`Replay::step_through`] shows.
     fn open_with(
         directory: &Path,
         merged: Option<MergedEnd>,
         mut machine: M,
+        steps: Option<Bound<Slot>>,
         target: Target,
     ) -> Result<Self, ReplayError> {
         if machine.as_durable().is_some() {
@@ -308,7 +210,9 @@ impl<M: AnyStateMachine> Replay<M> {
             Target::Slot(slot) | Target::Before { slot, .. } => slot,
         };
 
+        let first_step = steps.map(|start| contents.first_step(start, to)).transpose()?;
         let is_early_enough = |head: &Head| match target {
+            _ if first_step.is_some_and(|first| head.id.slot >= first) => false,
             Target::Time(time_ms) => head.machine_time_ms() <= time_ms,
             Target::Before { slot, .. } => head.id.slot < slot,
             Target::End | Target::Committed | Target::Slot(_) => head.id.slot <= to,
@@ -351,6 +255,7 @@ impl<M: AnyStateMachine> Replay<M> {
             has_passed_time: false,
             cut_short,
             next_command: None,
+            first_step,
             from,
             applied: from,
             state,
@@ -382,6 +287,15 @@ impl<M: AnyStateMachine> Replay<M> {
     /// # Errors
     /// See [`ReplayError`].
     pub fn run(&mut self, each: &mut dyn FnMut(&Replayed)) -> Result<(), ReplayError> {
+        self.run_with(each, &mut |_| {})
+    }
+
+    fn run_with(
+        &mut self,
+        each: &mut dyn FnMut(&Replayed),
+        on_step: &mut OnStep<'_, M>,
+    ) -> Result<(), ReplayError> {
+        let events = Arc::clone(&self.state.events);
         let mut entries = Vec::new();
         while self.applied < self.to {
             let first = self.applied.next();
@@ -406,15 +320,17 @@ impl<M: AnyStateMachine> Replay<M> {
                 if !is_supported(&entry.value, PROTOCOL_NEWEST) {
                     return Err(ReplayError::Protocol(entry.slot));
                 }
-                let mut commands = CommandCount::default();
+                let is_shown = self.first_step.is_some_and(|first| entry.slot >= first);
+                let on_step = is_shown.then_some(&mut *on_step);
+                let mut observer = SlotObserver::new(on_step, &events, entry.slot <= self.chosen);
                 self.state
-                    .apply(entry.slot, &entry.value, &mut commands)
+                    .apply(entry.slot, &entry.value, &mut observer)
                     .map_err(|source| ReplayError::StateMachine { slot: entry.slot, source })?;
                 self.applied = entry.slot;
                 each(&Replayed {
                     slot: entry.slot,
                     kind: entry.value.kind,
-                    commands: commands.0,
+                    commands: observer.commands,
                     digest: self.state.digest,
                 });
             }
@@ -477,7 +393,7 @@ impl<M: AnyStateMachine> Replay<M> {
     /// The replicated time at which `value` would be applied.
     fn time_of(&self, value: &Value) -> u64 {
         let stamp = value.bytes.first_chunk().filter(|_| value.kind == ValueKind::Commands);
-        self.state.machine_time_ms(stamp.map_or(0, |stamp| u64::from_le_bytes(*stamp)))
+        self.state.machine_time_ms(stamp.map_or(0, |stamp| Stamp::from_bytes(*stamp).ms))
     }
 
     /// Replaces `value` with a batch that ends before its command `number`. The new batch has a
@@ -596,134 +512,5 @@ impl<M: AnyStateMachine> Replay<M> {
     #[must_use]
     pub fn machine(&self) -> &M {
         &self.state.machine
-    }
-}
-
-/// Applies `value`, and returns whether that executed its client command `number`.
-fn executes<M: AnyStateMachine>(
-    state: &mut ReplicatedState<M>,
-    slot: Slot,
-    number: u32,
-    value: &Value,
-) -> Result<bool, ReplayError> {
-    let resolved = state.parts.on_value(value);
-    let batch = resolved.as_deref().unwrap_or(&value.bytes[..]);
-    let cut = cut_batch(batch, number).filter(|_| value.kind == ValueKind::Commands);
-    let Cut { session, sequence, .. } = cut.ok_or(ReplayError::NoSuchCommand { slot, number })?;
-
-    let mut watch = Watch { session, sequence, is_executed: false };
-    let value = Value::new(ValueKind::Commands, BytesMut::from(batch).freeze());
-    let applied = state.apply(slot, &value, &mut watch);
-    applied.map_err(|source| ReplayError::StateMachine { slot, source })?;
-    Ok(watch.is_executed)
-}
-
-/// Watches for the execution of one command.
-struct Watch {
-    session: u64,
-    sequence: u64,
-    is_executed: bool,
-}
-
-impl Outcomes for Watch {
-    fn on_applied(&mut self, commands: &AppliedCommands<'_>) {
-        let sequences = commands.first..commands.first + u64::from(commands.count);
-        self.is_executed |= commands.session == self.session && sequences.contains(&self.sequence);
-    }
-}
-
-/// A batch that is split at one of its client commands.
-struct Cut<'a> {
-    /// A batch with everything before the command.
-    before: BytesMut,
-    command: &'a [u8],
-    session: u64,
-    sequence: u64,
-}
-
-/// Splits a batch at its client command `number`, which starts at 1.
-fn cut_batch(batch: &[u8], number: u32) -> Option<Cut<'_>> {
-    let mut count = number.checked_sub(1)?;
-    let mut rest = batch.get(BATCH_HEADER_BYTES..)?;
-    loop {
-        let earlier_groups = &batch[..batch.len() - rest.len()];
-        let Group { header, commands } = take_group(&mut rest)?;
-        if header.session == CONTROL_SESSION {
-            continue;
-        }
-        if count >= header.count {
-            count -= header.count;
-            continue;
-        }
-
-        let mut later = commands;
-        for _ in 0..count {
-            take_item(&mut later)?;
-        }
-        let kept = &commands[..commands.len() - later.len()];
-        let mut before = BytesMut::from(earlier_groups);
-        if count > 0 {
-            GroupHeader { count, length: kept.len() as u32, ..header }.encode(&mut before);
-            before.extend_from_slice(kept);
-        }
-        let (session, sequence) = (header.session, header.first_sequence + u64::from(count));
-        return Some(Cut { before, command: take_item(&mut later)?, session, sequence });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::state::state_machine::{Context, StateMachine};
-    use quorate_consensus::batch::{SessionCommand, put_item};
-
-    /// Builds a batch from these groups, each given as a session and its one-byte commands.
-    fn batch(groups: &[(u64, &str)]) -> BytesMut {
-        let mut batch = BytesMut::from(&7u64.to_le_bytes()[..]);
-        for (session, commands) in groups {
-            let count = commands.len() as u32;
-            GroupHeader::new(*session, 1, count, 2 * count).encode(&mut batch);
-            commands.bytes().for_each(|command| put_item(&mut batch, &[command]));
-        }
-        batch
-    }
-
-    #[test]
-    fn a_batch_is_cut_before_any_client_command() {
-        fn cut_batch(batch: &[u8], number: u32) -> Option<(BytesMut, &[u8])> {
-            super::cut_batch(batch, number).map(|cut| (cut.before, cut.command))
-        }
-        let control = (CONTROL_SESSION, "x");
-        let whole = batch(&[(5, "ab"), control, (6, "cde")]);
-        assert_eq!(cut_batch(&whole, 1), Some((batch(&[]), &b"a"[..])));
-        assert_eq!(cut_batch(&whole, 3), Some((batch(&[(5, "ab"), control]), &b"c"[..])));
-        let before = batch(&[(5, "ab"), control, (6, "cd")]);
-        assert_eq!(cut_batch(&whole, 5), Some((before, &b"e"[..])));
-        assert_eq!([0, 6].map(|number| cut_batch(&whole, number)), [None, None]);
-    }
-
-    struct Silent;
-
-    impl StateMachine for Silent {
-        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-
-        fn checkpoint(&self, _: u32) -> Option<crate::CheckpointView> {
-            None
-        }
-
-        fn restore(&mut self, _: &mut dyn io::Read, _: u32) -> io::Result<()> {
-            Err(io::ErrorKind::Unsupported.into())
-        }
-    }
-
-    #[test]
-    fn only_the_copy_of_a_command_that_takes_effect_counts_as_executed() {
-        let mut state = ReplicatedState::new(Box::new(Silent), Default::default());
-        let value = Value::new(ValueKind::Commands, batch(&[(5, "ab")]).freeze());
-        assert!(!executes(&mut state, Slot(1), 2, &value).unwrap(), "its session is not open");
-        state.sessions.control(Slot(2), SessionCommand::Open { session: 5, owner: 0, idle_ms: 0 });
-        assert!(executes(&mut state, Slot(3), 2, &value).unwrap());
-        assert!(!executes(&mut state, Slot(4), 2, &value).unwrap(), "a duplicate");
     }
 }

@@ -5,6 +5,7 @@ use crate::node::NodeError;
 use quorate_consensus::Slot;
 use quorate_pmem_log::{LogError, OpenError};
 use std::io;
+use std::ops::RangeInclusive;
 
 /// Why a replay failed.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +89,18 @@ pub enum ReplayError {
         asked: Slot,
         /// The slots that a replay can reach.
         reachable: String,
+    },
+    /// [`crate::Replay::step_through`] needs a slot's commands and a state from before them.
+    #[error(
+        "cannot step through slot {asked}, because this directory retains {}. Choose other slots, \
+         or use another replica's directory. The `history` option makes a replica keep older ones",
+        describe(retained)
+    )]
+    NotRetained {
+        /// The first requested slot.
+        asked: Slot,
+        /// The slots that you can step through. It may be empty.
+        retained: RangeInclusive<Slot>,
     },
     /// The log is corrupt or ends at or below the requested slot.
     #[error(
@@ -174,4 +187,11 @@ pub enum ReplayError {
         /// The state machine's error.
         source: io::Error,
     },
+}
+
+fn describe(slots: &RangeInclusive<Slot>) -> String {
+    match slots.is_empty() {
+        true => format!("no commands, only the state at slot {}", slots.end()),
+        false => format!("the commands of slots {} to {}", slots.start(), slots.end()),
+    }
 }

@@ -3,6 +3,7 @@
 //! The state machine's callbacks come here rather than between the commands, so that nothing
 //! changes the state between the commands that a leader has resolved (rule S13).
 
+use super::call::Call;
 use super::replicated_state::{Outcomes, ReplicatedState};
 use super::scope::{Scope, SessionRequest};
 use super::state_machine::{AnyStateMachine, Context};
@@ -29,7 +30,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         &mut self,
         scope: &Scope,
         context: &Context,
-        outcomes: &mut impl Outcomes,
+        outcomes: &mut impl Outcomes<M>,
     ) -> io::Result<()> {
         if !self.sessions.has_named() && !scope.has_requests() {
             return Ok(());
@@ -41,18 +42,23 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         }
         while let Some(change) = self.sessions.next_change() {
             let machine = self.machine.methods_mut();
-            match change {
-                SessionChange::Opened(session) => machine.session_opened(context, &session)?,
-                SessionChange::Ended(session, why) => {
-                    machine.session_ended(context, &session, why)?;
+            let call = match &change {
+                SessionChange::Opened(session) => {
+                    machine.session_opened(context, session)?;
+                    Call::SessionOpened(session)
                 }
-            }
+                SessionChange::Ended(session, why) => {
+                    machine.session_ended(context, session, *why)?;
+                    Call::SessionEnded(session, *why)
+                }
+            };
+            outcomes.on_call(&self.machine, context, call);
             self.grant_requests(scope, context.slot, outcomes);
         }
         Ok(())
     }
 
-    fn grant_requests(&mut self, scope: &Scope, slot: Slot, outcomes: &mut impl Outcomes) {
+    fn grant_requests(&mut self, scope: &Scope, slot: Slot, outcomes: &mut impl Outcomes<M>) {
         if !scope.has_requests() {
             return;
         }

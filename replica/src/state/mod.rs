@@ -1,6 +1,7 @@
 //! The replicated state, which consists of the application's state machine, the sessions,
 //! replicated time and the digests.
 
+pub(crate) mod call;
 pub(crate) mod callback;
 pub(crate) mod capabilities;
 mod concession;

@@ -9,6 +9,7 @@ use crate::client::view::View;
 use crate::events::retained::EVENT_BYTES;
 use crate::events::store::{EventStore, Woken};
 use crate::offline::restore::NO_CLUSTER;
+use crate::state::call::Call;
 use crate::state::durable::Durable;
 use crate::state::guard::{guard, guard_io};
 use crate::state::omissions::Omissions;
@@ -115,7 +116,11 @@ pub(crate) fn is_supported(value: &Value, newest: u16) -> bool {
 }
 
 /// Receives the outcome of each command group while a value is applied.
-pub(crate) trait Outcomes {
+pub(crate) trait Outcomes<M: ?Sized> {
+    /// A call that may have changed `machine` has returned. Only an offline replay uses this.
+    #[inline]
+    fn on_call(&mut self, _machine: &M, _context: &Context, _call: Call<'_>) {}
+
     /// The commands were applied for the first time.
     fn on_applied(&mut self, _commands: &AppliedCommands<'_>) {}
 
@@ -144,7 +149,7 @@ pub(crate) trait Outcomes {
     fn on_session_command(&mut self, _session: u64) {}
 }
 
-impl Outcomes for () {}
+impl<M: ?Sized> Outcomes<M> for () {}
 
 /// What the first queries of a read have returned.
 pub(crate) struct Answers {
@@ -304,7 +309,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         &mut self,
         slot: Slot,
         value: &Value,
-        outcomes: &mut impl Outcomes,
+        outcomes: &mut impl Outcomes<M>,
     ) -> io::Result<()> {
         UnsupportedVersion::check(self.version, self.supported)?;
         self.extend_digest(slot.0 ^ value.checksum);
@@ -337,6 +342,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             self.sessions.advance(stamp.ms);
             let context = self.context(slot, stamp.ms);
             self.machine.methods_mut().advance(&context)?;
+            outcomes.on_call(&self.machine, &context, Call::Advance);
         }
 
         self.room = self.budget;
@@ -364,6 +370,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             let context = self.context(slot, self.time_ms);
             self.settle_sessions(&scope, &context, outcomes)?;
             self.machine.methods_mut().end_batch(&context)?;
+            outcomes.on_call(&self.machine, &context, Call::EndBatch);
             if scope.has_requests() {
                 self.settle_sessions(&scope, &context, outcomes)?;
             }
@@ -372,7 +379,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         Ok(())
     }
 
-    fn apply_group(&mut self, place: Place, group: &Group, outcomes: &mut impl Outcomes) {
+    fn apply_group(&mut self, place: Place, group: &Group, outcomes: &mut impl Outcomes<M>) {
         let header = &group.header;
         let admission = self.sessions.admit(place.slot, header);
         if admission != (Admission::Apply { known: 0 }) && header.count > 0 {
@@ -393,7 +400,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         Place { slot, value, bytes_after, commands_before }: Place,
         group: &Group,
         duplicates: u32,
-        outcomes: &mut impl Outcomes,
+        outcomes: &mut impl Outcomes<M>,
     ) {
         let header = &group.header;
         let session = header.session;
@@ -413,8 +420,12 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         let position = |rest: usize| self.position.set(bytes_after + rest);
         let room = if header.is_one_request { self.budget } else { self.room };
         let due = DueCommands { group, duplicates, value, room };
+        let on_applied = |machine: &M, index: u32, command: &[u8], reply: &[u8]| {
+            let number = commands_before.wrapping_add(index + 1);
+            outcomes.on_call(machine, &context, Call::Command { number, command, reply });
+        };
         let Applied { replies, end, spent } =
-            self.replies.apply(&mut *self.machine, &context, due, position);
+            self.replies.apply(&mut *self.machine, &context, due, position, on_applied);
         if end < header.count {
             self.omissions.note(place(end), false);
         }
@@ -435,7 +446,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         &mut self,
         slot: Slot,
         group: &Group,
-        outcomes: &mut impl Outcomes,
+        outcomes: &mut impl Outcomes<M>,
     ) -> io::Result<()> {
         outcomes.before_session_commands(&self.sessions);
         let mut commands = group.commands;
@@ -463,11 +474,15 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
                 }
                 let context = self.context(slot, self.time_ms);
                 self.machine.methods_mut().enter_new_cluster(&context)?;
+                outcomes.on_call(&self.machine, &context, Call::EnterNewCluster);
             } else if let Some(ResetTime { set_back_ms }) = ResetTime::decode(item)
                 && set_back_ms > self.set_back_ms
             {
-                self.machine.methods_mut().set_time_back(set_back_ms - self.set_back_ms)?;
+                let by_ms = set_back_ms - self.set_back_ms;
+                self.machine.methods_mut().set_time_back(by_ms)?;
                 self.set_back_ms = set_back_ms;
+                let context = self.context(slot, self.time_ms);
+                outcomes.on_call(&self.machine, &context, Call::SetTimeBack { by_ms });
             } else if let Some(limit) = CommandLimit::decode(item)
                 && limit.number > self.limit.number
             {
@@ -582,7 +597,7 @@ mod tests {
     #[derive(Default)]
     struct Calls(Vec<&'static str>);
 
-    impl Outcomes for Calls {
+    impl Outcomes<Counter> for Calls {
         fn on_applied(&mut self, _: &AppliedCommands<'_>) {
             self.0.push("applied");
         }

@@ -126,13 +126,14 @@ impl Replies {
     }
 
     /// Applies commands. Calls `position` before each one, with the distance of its item from the
-    /// end of the group.
+    /// end of the group, and `on_applied` after it, with its index, the command and its reply.
     pub(crate) fn apply<M: AnyStateMachine + ?Sized>(
         &mut self,
         machine: &mut M,
         context: &Context,
         DueCommands { group, duplicates, value, room }: DueCommands<'_>,
         position: impl Fn(usize),
+        mut on_applied: impl FnMut(&M, u32, &[u8], &[u8]),
     ) -> Applied {
         let count = group.header.count;
         self.reserve(16 * count as usize);
@@ -158,6 +159,7 @@ impl Replies {
                         machine.apply_metered(context, command, reply)
                     }
                 });
+                on_applied(machine, index, command, &self.next);
                 work_bytes += bytes_of(work);
             }
             index += 1;

@@ -36,6 +36,25 @@ struct Flags {
     has_requests: Cell<bool>,
 }
 
+impl Flags {
+    const fn outside() -> Self {
+        Self {
+            mode: Cell::new(Mode::Outside),
+            fraction_ns: Cell::new(0),
+            spent: Cell::new(0),
+            has_requests: Cell::new(false),
+        }
+    }
+
+    fn swap(&self, other: &Self) {
+        let Self { mode, fraction_ns, spent, has_requests } = self;
+        mode.swap(&other.mode);
+        fraction_ns.swap(&other.fraction_ns);
+        spent.swap(&other.spent);
+        has_requests.swap(&other.has_requests);
+    }
+}
+
 #[derive(Default)]
 struct Buffers {
     session: Option<SessionInfo>,
@@ -45,14 +64,7 @@ struct Buffers {
 }
 
 thread_local! {
-    static FLAGS: Flags = const {
-        Flags {
-            mode: Cell::new(Mode::Outside),
-            fraction_ns: Cell::new(0),
-            spent: Cell::new(0),
-            has_requests: Cell::new(false),
-        }
-    };
+    static FLAGS: Flags = const { Flags::outside() };
     static BUFFERS: RefCell<Buffers> = RefCell::default();
 }
 
@@ -157,6 +169,16 @@ fn request(request: SessionRequest) {
 #[inline]
 pub(crate) fn spent() -> usize {
     FLAGS.with(|flags| flags.spent.get())
+}
+
+/// Interrupts a slot for `observe`, which gets the current session and the slot's events so far.
+/// Nothing that it does with a state machine of its own becomes an effect of that slot.
+pub(crate) fn suspend(observe: impl FnOnce(Option<&SessionInfo>, &[u8])) {
+    let (buffers, suspended) = (BUFFERS.take(), Flags::outside());
+    FLAGS.with(|flags| flags.swap(&suspended));
+    observe(buffers.session.as_ref(), &buffers.emitted);
+    FLAGS.with(|flags| flags.swap(&suspended));
+    BUFFERS.set(buffers);
 }
 
 /// Lets the state machine's calls on this thread have effects, until it is dropped.

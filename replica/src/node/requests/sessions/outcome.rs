@@ -28,7 +28,7 @@ pub(crate) enum GroupOutcome {
     SessionCommand(u64),
 }
 
-impl Outcomes for Vec<GroupOutcome> {
+impl<M: ?Sized> Outcomes<M> for Vec<GroupOutcome> {
     fn on_applied(&mut self, commands: &AppliedCommands<'_>) {
         let AppliedCommands { session, first, count, duplicates, replies } = *commands;
         let replies = replies.clone();
