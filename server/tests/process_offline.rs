@@ -140,6 +140,18 @@ fn typed_commands_are_named() {
     assert!(typo.contains("which has Add, Reset"), "{typo}");
 }
 
+#[test]
+fn opened_sessions_are_listed() {
+    let directory = record(Counter::default(), &["add"]);
+    let builder = Replica::builder(1).member(1, "127.0.0.1:0").directory(directory.path());
+    let replica = builder.start(Counter::default()).unwrap();
+    let client = quorate::Client::local(&replica.handle()).unwrap();
+    client.open_session("desk\n7", std::time::Duration::from_secs(30)).wait().unwrap();
+
+    let listing = run(0, &["log", "inspect", text(directory.path())]);
+    assert!(listing.contains(r#"open session "desk\n7", time to live 30000 ms"#), "{listing}");
+}
+
 /// A running replica's directory cannot show that it has the newest writes.
 #[test]
 fn export_refuses_to_lose_writes() {

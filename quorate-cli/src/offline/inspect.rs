@@ -15,7 +15,9 @@ use crate::point_in_time::format_time;
 use anyhow::{Context, Result};
 use quorate::replay::HistoryStart;
 use quorate::{ApplicationIdentity, Slot};
-use quorate_consensus::batch::{CONTROL_SESSION, Part, ResetTime, take_group, take_item};
+use quorate_consensus::batch::{
+    CONTROL_SESSION, OpenNamed, Part, ResetTime, take_group, take_item,
+};
 use quorate_consensus::{Entry, ValueKind};
 use quorate_pmem_log::{LogReader, RecordSummary, Report};
 use std::io::{self, BufWriter, StdoutLock, Write};
@@ -187,6 +189,10 @@ fn print_record(
         batch.time(),
         kind(record),
     )?;
+    for OpenNamed { name, ttl_ms, principal, .. } in &batch.opened {
+        let by = principal.map(|principal| format!(" by {principal:?}")).unwrap_or_default();
+        writeln!(out, "{:>39}  open session {name:?}{by}, time to live {ttl_ms} ms", "")?;
+    }
     let column = commands.first_column().map(|name| format!("{name} ")).unwrap_or_default();
     for (number, command) in (1..).zip(&batch.commands) {
         let position = format!("{}.{number}", record.slot);
@@ -203,6 +209,8 @@ struct RecordCommands<'a> {
     /// Replicated time, in milliseconds since 1970; 0 if the record has none.
     time_ms: u64,
     commands: Vec<&'a [u8]>,
+    /// The requests to open a named session.
+    opened: Vec<OpenNamed<'a>>,
 }
 
 impl RecordCommands<'_> {
@@ -250,6 +258,8 @@ impl Decoder {
             while let Some(item) = take_item(&mut group.commands) {
                 if group.header.session != CONTROL_SESSION {
                     batch.commands.push(item);
+                } else if let Some(open) = OpenNamed::decode(item) {
+                    batch.opened.push(open);
                 } else if let Some(reset) = ResetTime::decode(item) {
                     self.set_back_ms = self.set_back_ms.max(reset.set_back_ms);
                 }
