@@ -6,10 +6,14 @@
 //! | module | content |
 //! | --- | --- |
 //! | `store`, `txn`, `leases` | the replicated state, and how each request changes it |
+//! | `events` | what the store emits for watches |
+//! | `deadlines` | the expiry of leases that have no session |
 //! | `machine` | the `StateMachine` implementation |
 //! | `service`, `watch` | the gRPC services |
 #![forbid(unsafe_code)]
 
+mod deadlines;
+mod events;
 mod leases;
 mod machine;
 mod service;

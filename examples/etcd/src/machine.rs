@@ -2,11 +2,12 @@
 //! checkpoint formats.
 
 use crate::Result;
-use crate::leases::Leases;
+use crate::leases::{self, Leases};
 use crate::proto::command::Kind;
 use crate::proto::*;
 use crate::store::Store;
 use prost::Message;
+use quorate::session::{Ended, SessionInfo};
 use quorate::{AnyView, Bytes, BytesMut, CheckpointView, Context, StateMachine};
 use std::io::{self, Read, Write};
 use tonic::{Code, Status};
@@ -20,8 +21,8 @@ const LOST_REVISIONS: i64 = 1_000_000_000;
 
 impl StateMachine for Store {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        encode_reply(self.execute(command, context.time_ms), reply);
-        self.end_revision();
+        encode_reply(self.execute(context, command), reply);
+        self.end_revision(context);
     }
 
     /// The service itself reads from views. This method exists so that `quorate-test` can send
@@ -55,15 +56,33 @@ impl StateMachine for Store {
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {
-        if self.has_garbage() { Some(0) } else { self.leases.next_deadline_ms() }
+        if self.has_garbage() { Some(0) } else { self.leases.deadlines.next_ms() }
     }
 
     fn advance(&mut self, context: &Context) -> io::Result<()> {
-        self.leases.advance(context.time_ms);
-        for id in self.leases.expired(STEPS_MAX) {
-            self.revoke(id);
+        for id in self.leases.advance(context.time_ms, STEPS_MAX) {
+            self.revoke(context, id);
         }
         std::iter::from_fn(|| self.drop_garbage()).take(STEPS_MAX).for_each(drop);
+        Ok(())
+    }
+
+    fn session_opened(&mut self, _: &Context, session: &SessionInfo) -> io::Result<()> {
+        self.leases.set_has_session(session, true);
+        Ok(())
+    }
+
+    fn session_ended(
+        &mut self,
+        context: &Context,
+        session: &SessionInfo,
+        why: Ended,
+    ) -> io::Result<()> {
+        match (why, leases::id_of(session)) {
+            (Ended::Expired, Some(id)) => self.revoke(context, id),
+            // The lease is gone already, or the cluster had no room for its session.
+            _ => self.leases.set_has_session(session, false),
+        }
         Ok(())
     }
 
@@ -84,7 +103,7 @@ impl StateMachine for Store {
 
 impl Store {
     /// Returns the encoded response.
-    fn execute(&mut self, command: &[u8], now_ms: u64) -> Result<Vec<u8>> {
+    fn execute(&mut self, context: &Context, command: &[u8]) -> Result<Vec<u8>> {
         let kind = decode::<Command>(command)?.kind;
         Ok(match kind.ok_or_else(|| Status::unimplemented("unknown command"))? {
             Kind::Put(request) => {
@@ -101,19 +120,19 @@ impl Store {
             }
             Kind::Grant(request) => {
                 let StoredLease { id, seconds, .. } =
-                    self.leases.grant(request.id, request.ttl, now_ms)?;
+                    self.leases.grant(context, request.id, request.ttl)?;
                 LeaseGrantResponse { header: self.header(), id, ttl: seconds, error: String::new() }
                     .encode_to_vec()
             }
             Kind::Revoke(request) => {
                 self.leases.get(request.id)?;
-                self.revoke(request.id);
+                self.revoke(context, request.id);
                 LeaseRevokeResponse { header: self.header() }.encode_to_vec()
             }
             Kind::Renew(LeaseKeepAliveRequest { id }) => {
                 // Report a missing lease as a TTL of 0. An error would close the gRPC stream, which
                 // other leases share.
-                let ttl = self.leases.renew(id, now_ms).map_or(0, |lease| lease.seconds);
+                let ttl = self.leases.renew(context, id).map_or(0, |lease| lease.seconds);
                 LeaseKeepAliveResponse { header: self.header(), id, ttl }.encode_to_vec()
             }
         })

@@ -217,11 +217,11 @@ impl lease_server::Lease for Service {
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let View { state, time_ms, .. } = self.view(Consistency::Linearizable).await?;
         let lease = state.leases.get(id).ok();
+        let left_ms = |lease: &_| state.leases.deadlines.end_ms(lease).saturating_sub(time_ms);
         Ok(Response::new(LeaseTimeToLiveResponse {
             header: self.header(state.revision),
             id,
-            ttl: lease
-                .map_or(-1, |it| state.leases.end_ms(&it).saturating_sub(time_ms) as i64 / 1_000),
+            ttl: lease.map_or(-1, |it| left_ms(&it) as i64 / 1_000),
             granted_ttl: lease.map_or(0, |it| it.seconds),
             keys: if keys { state.leases.keys_of(id) } else { Vec::new() },
         }))

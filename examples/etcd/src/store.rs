@@ -1,15 +1,16 @@
 //! [`Store`] holds the current keys and the history of changes to them.
 //!
-//! The history has three uses. A watch reads it forwards, a read at an old revision undoes it
-//! backwards, and compaction drops its oldest entries. All the collections are persistent, so
-//! cloning the store takes constant time. Reads and checkpoints both work on such a clone.
+//! The history has three uses. A watch that is behind reads it forwards, a read at an old revision
+//! undoes it backwards, and compaction drops its oldest entries. All the collections are
+//! persistent, so cloning the store takes constant time. Reads and checkpoints both work on such a
+//! clone.
 
 use crate::Result;
 use crate::leases::Leases;
 use crate::proto::range_request::{SortOrder, SortTarget};
 use crate::proto::*;
 use imbl::{OrdMap, Vector};
-use quorate::Bytes;
+use quorate::{Bytes, Context};
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use tonic::Status;
@@ -192,8 +193,11 @@ impl Store {
     }
 
     /// Finishes a command. The revision only advances if the command changed a key.
-    pub(crate) fn end_revision(&mut self) {
-        self.revision = self.newest_revision();
+    pub(crate) fn end_revision(&mut self, context: &Context) {
+        if self.newest_revision() > self.revision {
+            self.revision = self.newest_revision();
+            self.emit_revision(context);
+        }
     }
 
     pub(crate) fn check_put(&self, request: &PutRequest) -> Result<()> {
@@ -236,12 +240,12 @@ impl Store {
     }
 
     /// Revokes a lease and deletes its keys, all in one revision.
-    pub(crate) fn revoke(&mut self, id: i64) {
-        self.leases.remove(id);
+    pub(crate) fn revoke(&mut self, context: &Context, id: i64) {
+        self.leases.remove(context, id);
         for key in self.leases.keys_of(id) {
             self.write(KeyValue { key, ..Default::default() });
         }
-        self.end_revision();
+        self.end_revision(context);
     }
 
     /// Makes revisions before `revision` unreadable. [`Store::drop_garbage`] frees their memory

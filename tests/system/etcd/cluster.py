@@ -57,10 +57,11 @@ class Link:
 class Cluster(Processes):
     """`program` is `etcd` or `quorate-etcd`. Only the latter can have `links`."""
 
-    def __init__(self, program, size=3, links=False):
+    def __init__(self, program, size=3, links=False, settings=""):
         super().__init__(tempfile.mkdtemp(prefix="quorate-etcd-"))
         (self.directory / "admin.secret").write_text(os.urandom(16).hex())
         self.program, self.nodes = program, range(1, size + 1)
+        self.settings = settings
         self.peers = {node: next(PORTS) for node in self.nodes}
         self.clients = {node: f"127.0.0.1:{next(PORTS)}" for node in self.nodes}
         self.admins = {node: f"127.0.0.1:{next(PORTS)}" for node in self.nodes}
@@ -107,7 +108,7 @@ class Cluster(Processes):
             ]
         else:
             config = self.directory / f"{node}.toml"
-            lines = [f"replica = {{ node = {node}, directory = '{node}' }}"]
+            lines = [f"replica = {{ node = {node}, directory = '{node}'{self.settings} }}"]
             lines += ["admin.secret_file = 'admin.secret'"]
             for it, peer in peers.items():
                 lines += ["[[member]]", f"node = {it}", f"peer = '{peer}'"]
