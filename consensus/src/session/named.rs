@@ -65,7 +65,8 @@ impl SessionInfo {
         self.0.id
     }
 
-    /// The name that the client has chosen. Any client can choose any name.
+    /// The name that the client has chosen. A client can choose any name, except that of another
+    /// [principal](Self::principal)'s open session.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.0.name
@@ -237,10 +238,12 @@ impl SessionTable {
         if open.session == 0 || self.sessions.contains_key(&open.session) {
             return self.renew(slot, open.session, 0);
         }
-        let earlier = self.named(open.name).map(|(number, named)| (number, named.after));
-        let refusal = match earlier {
+        let refusal = match self.named(open.name) {
             // This is a late copy from a process that has been replaced.
-            Some((_, after)) if after > open.after => Some(Ended::Fenced),
+            Some((_, earlier)) if earlier.after > open.after => Some(Ended::Fenced),
+            // The state machine only hears of a session after it has fenced, which is too late to
+            // stop one client from ending another's session.
+            Some((_, earlier)) if earlier.info.principal() != open.principal => Some(Ended::Fenced),
             Some((number, _)) => {
                 self.close(number, Ended::Fenced);
                 None

@@ -51,6 +51,18 @@ fn late_open_does_not_fence() {
     assert!(table.info(7).is_some());
 }
 
+// Rule S19.
+#[test]
+fn other_principal_does_not_fence() {
+    for principal in [Some("other"), None] {
+        let mut table = opened();
+        let open = OpenNamed { session: 9, ttl_ms: TTL_MS, after: Slot(6), name: "a", principal };
+        table.open_named(Slot(7), &open);
+        assert_eq!((table.next_change(), table.ended(9)), (None, Some(Ended::Fenced)));
+        assert!(table.info(7).is_some());
+    }
+}
+
 // Rule S20.
 #[test]
 fn named_session_never_skips() {
