@@ -3,8 +3,8 @@
 
 use anyhow::{Result, bail};
 use quorate_benches_commit::{
-    Latency, Load, compare_encryption, follow, measure, measure_shard, run_lockstep, run_waves,
-    serve_loads,
+    Latency, Load, compare_encryption, follow, measure, measure_events, measure_shard,
+    run_followers, run_lockstep, run_subscribers, run_waves, serve_loads,
 };
 use std::process::Command;
 use std::time::Duration;
@@ -17,6 +17,7 @@ const USAGE: &str = "usage: quorate-benches-commit COMMAND
                                a line of input after the warm-up
   waves COMMANDS WAVES         Commit full batches of empty commands, for .ci/instructions
   encryption SECONDS ROUNDS    Compare throughput over TCP with and without secrets
+  events EVENTS ROUNDS         Measure the latency of events, and the cost of subscribers
   nics ID ADDRESS...           Run one replica for benches/nics/run
 
 MODE is memory, emulated or passive.";
@@ -41,6 +42,11 @@ fn main() -> Result<()> {
         ["waves", commands, waves] => run_waves(commands.parse()?, waves.parse()?),
         ["encryption", seconds, rounds] => {
             compare_encryption(Duration::try_from_secs_f64(seconds.parse()?)?, rounds.parse()?)
+        }
+        ["events", events, rounds] => measure_events(events.parse()?, rounds.parse()?),
+        ["followers", ..] => run_followers(&arguments[1..]),
+        ["subscribers", address, after, count, events] => {
+            run_subscribers(address, after.parse()?, count.parse()?, events.parse()?)
         }
         ["nics", node, ..] => serve_loads(node.parse()?, &arguments[2..]),
         ["follow", ..] => follow(&arguments[1..]),
