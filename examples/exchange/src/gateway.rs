@@ -2,7 +2,7 @@
 
 use crate::machine::Exchange;
 use crate::messages::{Command, Fill, Lifetime, Order, Reply, Side, fills_topic};
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use quorate::session::Ended;
 use quorate::typed::{TypedFeed, TypedPending, TypedSession};
 use quorate::{Position, TypedClient};
@@ -74,7 +74,7 @@ fn send(
                 let order = Order { reference, side, price, quantity, lifetime };
                 last = Some(session.execute(&Command::Place(order)));
             }
-            last.ok_or_else(|| anyhow::anyhow!("the count must be at least 1"))
+            last.context("the count must be at least 1")
         }
         _ => bail!("expected `COUNT buy|sell PRICE QUANTITY LIFETIME` or `cancel ORDER`: {line}"),
     }
