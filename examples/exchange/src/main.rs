@@ -5,10 +5,11 @@ mod drop_copy;
 mod gateway;
 mod machine;
 mod messages;
+mod trace;
 
 use anyhow::{Result, bail};
 use machine::Exchange;
-use quorate::{Builder, Client, ClientOptions, Consistency, Typed, TypedClient};
+use quorate::{Builder, Client, ClientOptions, Consistency, Slot, Typed, TypedClient};
 use std::time::Duration;
 
 const USAGE: &str = "usage: exchange COMMAND
@@ -37,6 +38,9 @@ fn main() -> Result<()> {
         ["size", config] => {
             println!("{}", connect(config)?.query(&(), Consistency::Linearizable).wait()?);
             Ok(())
+        }
+        ["trace", directory, first, last] => {
+            trace::run(directory, Slot(first.parse()?)..=Slot(last.parse()?))
         }
         _ => bail!(USAGE),
     }
