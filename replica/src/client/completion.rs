@@ -89,6 +89,8 @@ pub struct Completer {
     /// The positions of the callers that it has yet to answer.
     callers: Range<u32>,
     is_split: bool,
+    /// Whether later callers of the batch belong to another completer.
+    is_followed: bool,
 }
 
 /// Lets the replica finish a relay that its callers have not finished.
@@ -188,6 +190,21 @@ impl Completion {
         }
     }
 
+    /// Wakes the callers before `end`, although they have no outcome yet. One of them may be
+    /// waiting on behalf of later callers. See `PendingWithSlot::is_in_batch_of`.
+    #[cold]
+    fn wake_before(&self, end: u32) {
+        let mut callers = self.callers.lock();
+        let mut wakers = Vec::new();
+        for state in callers.states.iter_mut().take(end as usize) {
+            if let State::Waiting(waker) = state {
+                wakers.push(std::mem::replace(waker, Waker::noop().clone()));
+            }
+        }
+        drop(callers);
+        wakers.into_iter().for_each(wake);
+    }
+
     /// Wakes as many callers as `count` returns, given the number that are waiting.
     fn wake_some(&self, count: impl FnOnce(usize) -> usize) {
         let mut wakers = [const { None }; WAKERS_PER_LOCK];
@@ -236,7 +253,8 @@ impl Completer {
         let callers = self.callers.start..self.callers.start + count;
         self.callers.start = callers.end;
         self.is_split = true;
-        Self { completion: Arc::clone(&self.completion), callers, is_split: true }
+        let completion = Arc::clone(&self.completion);
+        Self { completion, callers, is_split: true, is_followed: true }
     }
 
     /// The number of callers that have dropped their tickets.
@@ -269,7 +287,7 @@ impl Completer {
         let completion = &*self.completion;
         let positions = std::mem::take(&mut self.callers);
         if self.is_split {
-            for (index, position) in (0..).zip(positions) {
+            for (index, position) in (0..).zip(positions.clone()) {
                 let own = match &outcome {
                     Ok(replies) => (replies.of(index, Framing::Items), replies.slot),
                     Err(failure) => (Err(failure.clone()), Slot::ZERO),
@@ -278,6 +296,9 @@ impl Completer {
                 if let State::Waiting(waker) = old {
                     wake(waker);
                 }
+            }
+            if outcome.is_err() && !self.is_followed {
+                completion.wake_before(positions.start);
             }
             return;
         }
@@ -319,6 +340,11 @@ impl Drop for Relay {
 }
 
 impl Ticket {
+    #[inline]
+    pub(crate) fn is_in_batch_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.completion, &other.completion)
+    }
+
     /// Returns this caller's replies if the whole batch has its outcome. Until then it takes no
     /// lock, so it is cheap to spin on.
     #[inline]

@@ -292,6 +292,20 @@ impl PendingWithSlot {
         self.0.block(Duration::ZERO).map(|reply| (reply, self.slot()))
     }
 
+    /// Whether both requests are in the same batch. It is then enough to wait on the earlier one,
+    /// which is also woken if the end of the batch fails first.
+    #[inline]
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_in_batch_of(&self, other: &Self) -> bool {
+        match (&self.0.outcome, &other.0.outcome) {
+            (PendingState::Batched(own, _), PendingState::Batched(its, _)) => {
+                own.is_in_batch_of(its)
+            }
+            _ => false,
+        }
+    }
+
     fn slot(&self) -> Slot {
         if let PendingState::Batched(ticket, _) = &self.0.outcome {
             ticket.slot
