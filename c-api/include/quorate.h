@@ -16,15 +16,15 @@
 // Release each handle once, with its own function, when no other thread is using it.
 //
 // Threads. Any thread may call any function, but only one thread at a time may use a given
-// quorate_options or poll a given queue. Callbacks run on the library's threads, and also on your
-// thread during quorate_start(). They must return normally, without an exception or a longjmp.
-// Inside a callback you cannot start a request, poll, set a queue's timeout, or start or stop a
-// replica. Those calls fail there, because they could deadlock.
+// set of options or a given feed, or poll a given queue. Callbacks run on the library's threads,
+// and also on your thread during quorate_start(). They must return normally, without an exception
+// or a longjmp. Inside a callback you cannot start a request, subscribe, poll, set a queue's
+// timeout, or start or stop a replica. Those calls fail there, because they could deadlock.
 //
 // Your process. The library installs no signal handlers and never raises SIGPIPE. Its threads have
 // 8 MiB stacks, block all asynchronous signals except SIGPROF, and inherit the CPU affinity of the
-// thread that calls quorate_start(). A relative path is resolved when you pass it, so you may call
-// chdir() later.
+// thread that calls quorate_start() or quorate_connect(). A relative path is resolved when you pass
+// it, so you may call chdir() later.
 //
 // After fork(), the child must not use the library. quorate_stop() releases the replica's port,
 // connections and directory even while a child is running. If the process is killed instead, the
@@ -45,6 +45,9 @@
 #define QUORATE_LOG_INFO 6
 
 #define QUORATE_LOG_DEBUG 7
+
+// Enough space for the text of any position, including its NUL.
+#define QUORATE_POSITION_TEXT_SIZE 64
 
 // The severities of quorate_report_problem(). The first needs attention, but fails no check.
 #define QUORATE_PROBLEM_WARNING 1
@@ -80,9 +83,11 @@ typedef enum {
     // The queue is full, the replica is overloaded, or a conflicting admin request is still
     // running. Poll for completions, then retry.
     QUORATE_BUSY = 4,
-    // The request exceeds the cluster's size limit. See quorate_set_command_bytes_max().
+    // The request exceeds the cluster's size limit, or the answer to a query or an event is too
+    // large for a client. See quorate_set_command_bytes_max().
     QUORATE_TOO_LARGE = 5,
-    // The replica could not serve the request in time, for example because there is no quorum.
+    // The request could not be served in time, for example because there is no quorum, or because
+    // a client cannot connect.
     QUORATE_UNAVAILABLE = 6,
     // The replica has not joined a cluster yet. See quorate_init().
     QUORATE_NO_CLUSTER = 7,
@@ -94,7 +99,7 @@ typedef enum {
     // This replica's log or state machine has failed, its state has diverged, or its data
     // directory was deleted. Use another replica, and check quorate_status() for the cause.
     QUORATE_REPLICA_FAILED = 10,
-    // The replica was stopped.
+    // The replica was stopped, or the client was closed.
     QUORATE_STOPPED = 11,
     // The membership change is not possible, or this replica was removed.
     QUORATE_MEMBERSHIP = 12,
@@ -103,8 +108,20 @@ typedef enum {
     // A bug in Quorate. Please report it.
     QUORATE_INTERNAL = 14,
     // The application version cannot be activated, or this binary does not support the version
-    // that its replica needs.
+    // that its replica needs, or the cluster's protocol is too old for sessions and events.
     QUORATE_VERSION = 15,
+    // The session has ended, or could not be opened. Open a new one.
+    QUORATE_SESSION_ENDED = 16,
+    // The feed's next event is no longer retained. See quorate_feed_resume_position().
+    QUORATE_EVENTS_TRIMMED = 17,
+    // A restore or a recovery has undone events before the feed's position. See
+    // quorate_feed_resume_position().
+    QUORATE_EVENTS_UNDONE = 18,
+    // The feed's position is from another cluster.
+    QUORATE_FOREIGN_POSITION = 19,
+    // The client has reached another cluster than its own. After a restore or a recovery, create a
+    // new client.
+    QUORATE_WRONG_CLUSTER = 20,
 } quorate_code;
 
 // What quorate_next_event() reports. New values may be added, so ignore any that you don't
@@ -124,12 +141,43 @@ typedef enum {
     QUORATE_EVENT_MISSED = 5,
 } quorate_event;
 
+// Why a session has ended. New values may be added.
+typedef enum {
+    // Its client has closed it, on request or because one of its commands failed.
+    QUORATE_ENDED_CLOSED = 1,
+    // It was not renewed within its time to live.
+    QUORATE_ENDED_EXPIRED = 2,
+    // Another session of the same name was opened.
+    QUORATE_ENDED_FENCED = 3,
+    // The state machine has ended it.
+    QUORATE_ENDED_REVOKED = 4,
+    // The state has moved to a new cluster, through a restore or a recovery.
+    QUORATE_ENDED_NEW_CLUSTER = 5,
+    // It was never opened, because the cluster had too many sessions.
+    QUORATE_ENDED_TOO_MANY = 6,
+} quorate_ended;
+
+// A connection to a cluster. It finds the leader, fails over to another replica when necessary,
+// and retries requests without ever executing a command twice. Each client has a thread, and only
+// requests of the same client are sent in batches, so create one per process and cluster.
+typedef struct quorate_client quorate_client;
+
+// The settings of one client.
+typedef struct quorate_client_options quorate_client_options;
+
+// Receives each event of one topic exactly once and in order.
+//
+// A feed waits through elections and outages, and a client's feed moves to another replica when
+// its client does. The cluster never waits for a feed. If you fall so far behind that your next
+// event is no longer retained, the feed fails instead of skipping it.
+typedef struct quorate_feed quorate_feed;
+
 // The settings of one replica.
 typedef struct quorate_options quorate_options;
 
-// Sends requests to one replica and collects their completions. A replica can have many queues,
-// typically one per thread. A queue refuses requests with QUORATE_BUSY while it has 65,536
-// outstanding ones, or 256 MiB of replies that were not polled.
+// Sends requests to one replica or through one client, and collects their completions. Either can
+// have many queues, typically one per thread. A queue refuses requests with QUORATE_BUSY while it
+// has 65,536 outstanding ones, or 256 MiB of replies that were not polled.
 typedef struct quorate_queue quorate_queue;
 
 // The checkpoint that a `restore` callback reads. It is valid only during that callback.
@@ -138,8 +186,61 @@ typedef struct quorate_reader quorate_reader;
 // A running replica.
 typedef struct quorate_replica quorate_replica;
 
+// A stream of commands that the state machine knows by name.
+//
+// The commands that take effect are always the first ones that you proposed, without a gap. So you
+// can send "cancel A" and "place B" without waiting in between, and B is never placed while A
+// stands. When a command fails, the session ends, and all later commands fail too.
+//
+// A session's requests may complete on any queue, so one queue can serve many sessions.
+typedef struct quorate_session quorate_session;
+
 // Where a callback writes its output. It is valid only during that callback.
 typedef struct quorate_writer quorate_writer;
+
+// Where and when a command or query runs.
+typedef struct {
+    // The command's position in the log. Several commands can share a slot. For a query, this is
+    // the last applied slot.
+    uint64_t slot;
+    // Milliseconds since the Unix epoch. A command sees the same value on every replica, and it
+    // only decreases through quorate_reset_time(). A query sees this replica's own estimate, so
+    // use that only for display.
+    uint64_t time_ms;
+    // The active application version, which is the same on every replica at this slot.
+    uint32_t version;
+} quorate_context;
+
+// A session, as the state machine sees it. It is valid only during the callback.
+typedef struct {
+    // Higher than that of every earlier session, even after a restore, so it can serve as a
+    // fencing token.
+    uint64_t id;
+    // The name that the client has chosen. Any client can choose any name.
+    const char *name;
+    // Who has opened the session, according to its verified TLS certificate: the common name, or
+    // else the first DNS name or URI. NULL if the client had no certificate.
+    const char *principal;
+} quorate_session_info;
+
+// A point in the sequence of all events. It means the same on every replica, also after restarts.
+// A zeroed position is the one before the first event.
+//
+// Store the position of the last event that you have handled, and subscribe after it to go on.
+// Every later release reads these bytes, on any machine.
+typedef struct {
+    uint8_t bytes[20];
+} quorate_position;
+
+// An event from quorate_emit().
+typedef struct {
+    // Subscribe after this position to get the events that follow this one.
+    quorate_position position;
+    // Never NULL, and valid until the feed is polled again or freed. It is neither aligned nor
+    // NUL-terminated.
+    const void *payload;
+    size_t size;
+} quorate_feed_event;
 
 // The result of a request. Its pointers are never NULL, and stay valid until the queue is polled
 // again or freed.
@@ -156,19 +257,6 @@ typedef struct {
     // A numeric result, if the documentation of the request's function mentions one. Otherwise 0.
     uint64_t value;
 } quorate_completion;
-
-// Where and when a command or query runs.
-typedef struct {
-    // The command's position in the log. Several commands can share a slot. For a query, this is
-    // the last applied slot.
-    uint64_t slot;
-    // Milliseconds since the Unix epoch. A command sees the same value on every replica, and it
-    // only decreases through quorate_reset_time(). A query sees this replica's own estimate, so
-    // use that only for display.
-    uint64_t time_ms;
-    // The active application version, which is the same on every replica at this slot.
-    uint32_t version;
-} quorate_context;
 
 // Your state machine. Zero the struct, set `size`, `state`, `apply` and `query`, and then fill in
 // either the fields marked "In memory" or those marked "On disk". quorate_start() fails if a
@@ -287,6 +375,17 @@ typedef struct {
     // Optional: the name of the state's type, which quorate.hpp fills in. It identifies an
     // application without `application_name`, and may change with `newest_version`.
     const char *type_name;
+    // Optional: called when a session has been opened, before its first command. If it has fenced
+    // another one, `session_ended` has been called for that one.
+    int (*session_opened)(void *state,
+                          const quorate_context *context,
+                          const quorate_session_info *session);
+    // Optional: called once for each session, after its last command, and in the same slot on
+    // every replica. Release the client's locks or cancel its orders here.
+    int (*session_ended)(void *state,
+                         const quorate_context *context,
+                         const quorate_session_info *session,
+                         quorate_ended why);
 } quorate_machine;
 
 // Where quorate_replay() stops. If all fields are 0, that is the end of the log. `quorate log
@@ -306,6 +405,104 @@ typedef struct {
 extern "C" {
 #endif // __cplusplus
 
+// Creates a client of a cluster in other processes, whose replicas have the option
+// `remote.listen`. This copies `options`, returns at once and connects in the background. Send
+// requests through a queue from quorate_client_queue_new().
+quorate_code quorate_connect(const quorate_client_options *options, quorate_client **client);
+
+// Creates a client of the replica in this process, which needs no client port. Use it to open
+// sessions there. They have no principal, and cannot fail over to another replica. The replica may
+// be stopped first.
+quorate_code quorate_connect_local(const quorate_replica *replica, quorate_client **client);
+
+// Returns the transport of the current connection as a static string: "tcp", "rdma" or "shm". It
+// is empty while the client is not connected, and for NULL.
+const char *quorate_client_transport(const quorate_client *client);
+
+// Closes the queue's client, with all of its sessions and feeds. Later requests fail with
+// QUORATE_STOPPED. This completes when every outstanding command has its outcome, which takes at
+// most its timeout, and the sessions have ended. It fails if one of those commands has failed.
+quorate_code quorate_client_close(const quorate_queue *queue, uint64_t user_data);
+
+// Frees the handle. The client stays open until its queues, sessions and feeds are freed too.
+// Freeing the last of them closes it, and blocks until that is done, so a program that then exits
+// loses no command.
+void quorate_client_free(quorate_client *client);
+
+// Creates the default options for a client. `addresses` lists the client ports of some or all
+// replicas, as "host:port,host:port". The client discovers the others.
+quorate_code quorate_client_options_new(const char *addresses, quorate_client_options **options);
+
+// Takes the addresses, the secret, the TLS files and the transport from a configuration file. That
+// may be a replica's file, or one with only the `[[member]]` tables and `[remote]`.
+quorate_code quorate_client_options_read(const char *path, quorate_client_options **options);
+
+// Sets a client's option. Write durations like "200ms" or "5s".
+//
+// option              default effect
+// secret                      The secret in the replicas' `remote.secret_file`. It authenticates
+//                             both ends and encrypts the connection.
+// secret_file                 A file with that secret.
+// tls_ca                      A PEM file with the CAs of the replicas' certificates. It enables
+//                             TLS, and replaces all TLS settings of a configuration file.
+// tls_certificate             A PEM file with the client's certificate, which names the principal
+//                             of its sessions.
+// tls_key                     A PEM file with the certificate's private key.
+//
+// timeout             10s     The timeout for each request, including retries.
+// response_timeout    1500ms  How long a replica may stay silent while it owes a reply, before the
+//                             client fails over.
+// session_idle        10min   How long the cluster remembers a client that sends no commands. A
+//                             command that is retried after that has an unknown outcome.
+// prefer              leader  "given" keeps the client on one of its `addresses` while any of them
+//                             can serve it, for example to keep subscribers on a learner.
+//
+// transport           tcp     "tcp", "rdma" or "shm:FILE", as for the replicas. The connection
+//                             stays on TCP if the other transport is not available.
+// rdma_traffic_class          The DSCP and two ECN bits. By default, the host's setting.
+// unstable.spin       100us   How long the client's thread polls RDMA or shared memory before it
+//                             sleeps.
+//
+// cluster                     The ID of the only cluster to talk to, in hexadecimal. By default,
+//                             the first one that the client reaches.
+// application_name            The name of the only application to talk to. By default, any.
+// shard                       The shard to use, if the addresses belong to hosts of shards.
+quorate_code quorate_client_options_set(quorate_client_options *options,
+                                        const char *name,
+                                        const char *value);
+
+// Frees the options. A connected client does not need them.
+void quorate_client_options_free(quorate_client_options *options);
+
+// Returns the context's time in nanoseconds since the Unix epoch, or 0 for NULL. All commands of a
+// batch have the same time. For a query it has whole milliseconds.
+uint64_t quorate_time_ns(const quorate_context *context);
+
+// Returns the session that has sent the command. This is NULL for a command from outside a
+// session, and in every callback but `apply`.
+const quorate_session_info *quorate_command_session(const quorate_context *context);
+
+// Sends an event to the subscribers of `topic`, once the slot has been applied. A topic is any
+// UTF-8 text, and needs no declaration. Events must be as deterministic as replies.
+//
+// Call this from a callback that has a context, on its own thread. In `query` and anywhere else it
+// fails with QUORATE_INVALID.
+quorate_code quorate_emit(const quorate_context *context,
+                          const char *topic,
+                          const void *payload,
+                          size_t size);
+
+// Opens or renews a session on behalf of a client that does not use Quorate's protocol. This gives
+// you a lease that outages don't expire: unless you call this again within `ttl_ms`, the session
+// ends. It takes effect at the end of the slot. Call it where you may call quorate_emit().
+quorate_code quorate_keep_session(const quorate_context *context,
+                                  const char *name,
+                                  uint64_t ttl_ms);
+
+// Ends the session `name` at the end of the slot, if there is one. If it has sent the current
+// command, none of its later commands is applied. Call this where you may call quorate_emit().
+quorate_code quorate_end_session(const quorate_context *context, const char *name);
+
 // Returns the error message for the last failed call on this thread. The text is never NULL, and
 // stays valid until another call fails on this thread. Its wording may change, so base your error
 // handling on the code.
@@ -313,6 +510,45 @@ const char *quorate_last_error(void);
 
 // Fails a callback with a message for the status and the logs: `return quorate_fail("why");`.
 int quorate_fail(const char *message);
+
+// Subscribes to the events of `topic` that follow the position `after`, from the queue's replica
+// or through its client. The events don't appear on the queue, which may be freed first. For the
+// events from now on, wait for quorate_barrier(), and pass quorate_position_after() with its slot.
+//
+// A client's feed fails if it reaches no replica within the queue's timeout. From then on it waits
+// through outages of any length.
+quorate_code quorate_subscribe(const quorate_queue *queue,
+                               const char *topic,
+                               quorate_position after,
+                               quorate_feed **feed);
+
+// Takes up to `capacity` events, and stores their number in `count`. It waits like quorate_poll().
+//
+// An error is only returned after all events before it, and ends the feed. With
+// QUORATE_EVENTS_TRIMMED, QUORATE_EVENTS_UNDONE and QUORATE_FOREIGN_POSITION, you cannot go on
+// from its position. After any other error, you can subscribe again from there.
+quorate_code quorate_feed_poll(quorate_feed *feed,
+                               quorate_feed_event *events,
+                               size_t capacity,
+                               int timeout_ms,
+                               size_t *count);
+
+// Like quorate_queue_fd(): stores a descriptor in `fd` that is readable whenever events or an
+// error may be waiting. quorate_feed_poll() resets it.
+quorate_code quorate_feed_fd(const quorate_feed *feed, int *fd);
+
+// Stores the position of the last event that the feed has returned, or else the one that it
+// started after.
+quorate_code quorate_feed_position(const quorate_feed *feed, quorate_position *position);
+
+// Stores the position after which a new feed can go on, once this one has failed. After
+// QUORATE_EVENTS_TRIMMED, that is the topic's last event that is gone. After
+// QUORATE_EVENTS_UNDONE, it is the last position that is still valid, so undo the effects of later
+// events. Otherwise this fails with QUORATE_INVALID.
+quorate_code quorate_feed_resume_position(const quorate_feed *feed, quorate_position *position);
+
+// Ends the subscription, frees the feed and closes its descriptor.
+void quorate_feed_free(quorate_feed *feed);
 
 // Sends log lines of `level` and more severe ones to `log`. By default nothing is logged.
 //
@@ -361,6 +597,14 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // trusted_fabric              false   "true" allows TLS together with RDMA, which carries the log
 //                                     in clear text.
 //
+// remote.listen                       The address for clients. See quorate_connect().
+// remote.secret_file                  A file with their secret, which must differ from `secret`.
+// remote.tls_certificate              A PEM file with a certificate for that address. By default,
+//                                     the port uses the replica's three TLS files, if it has them.
+// remote.tls_key                      A PEM file with the certificate's private key.
+// remote.tls_ca                       A PEM file with the CAs of the clients' certificates.
+// remote.threads              0       The threads for clients, or 0 to choose from the CPUs.
+//
 // metrics.listen                      The address for the status page, the metrics and the probes.
 // admin.listen                        The address for `quorate status` and the other commands.
 // admin.secret_file                   A file with their secret, which must differ from `secret`.
@@ -405,6 +649,8 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 //                                     compatible with older releases of this library.
 // command_bytes_max           8.25MiB A new cluster's command size limit, below 32MiB. See
 //                                     quorate_set_command_bytes_max().
+// event_bytes_max             64MiB   How many bytes of the newest events to keep for subscribers.
+//                                     For an on-disk state, the default is 4MiB.
 // window_slots_max            8192    How many slots may be proposed but not yet committed.
 // dedicated_core                      A CPU number. The replica's thread polls there and never
 //                                     sleeps. Threads that your callbacks create inherit it.
@@ -430,6 +676,24 @@ quorate_code quorate_options_set(quorate_options *options, const char *name, con
 // Frees the options. A running replica does not need them.
 void quorate_options_free(quorate_options *options);
 
+// Returns the position after all events of `slot`. Use it with the slot of a query or a barrier,
+// to follow the changes since then.
+quorate_position quorate_position_after(uint64_t slot);
+
+// Returns the slot that has emitted the event, for quorate_query_at_least().
+uint64_t quorate_position_slot(quorate_position position);
+
+// Returns -1, 0 or 1 if `left` is before, at or after `right`. This also orders the events of
+// different topics.
+int quorate_position_compare(quorate_position left, quorate_position right);
+
+// Writes the position as a string, such as "812.3@5f0c2a91d4e7b386". `capacity` should be
+// QUORATE_POSITION_TEXT_SIZE.
+quorate_code quorate_position_format(quorate_position position, char *text, size_t capacity);
+
+// Reads what quorate_position_format() has written. White space around it is ignored.
+quorate_code quorate_position_parse(const char *text, quorate_position *position);
+
 // Adds a problem of your own to the replica's log, status, metrics and health checks, or updates
 // it. It stays until you call quorate_clear_problem(). `kind` is a stable name for scripts, such
 // as "queue_full". `message` is one line that says what is wrong and what to do, and the status
@@ -445,9 +709,14 @@ quorate_code quorate_clear_problem(const quorate_replica *replica, const char *k
 // Creates a queue for `replica`. Either of them may be freed first.
 quorate_code quorate_queue_new(const quorate_replica *replica, quorate_queue **queue);
 
+// Creates a queue for `client`. Either of them may be freed first. The queue takes commands,
+// queries, barriers, sessions and subscriptions. Other requests fail with QUORATE_INVALID.
+quorate_code quorate_client_queue_new(const quorate_client *client, quorate_queue **queue);
+
 // Sets the timeout for future requests on this queue. Pass 0 to restore the default, which is the
-// `request_timeout` option unless a function's documentation says that it waits longer. Under
-// overload, a request that has been queued for half of its timeout fails with QUORATE_BUSY.
+// replica's `request_timeout` or the client's `timeout`, unless a function's documentation says
+// that it waits longer. Under overload, a request that has been queued in a replica for half of
+// its timeout fails with QUORATE_BUSY.
 quorate_code quorate_queue_set_timeout(const quorate_queue *queue, uint32_t timeout_ms);
 
 // Stores a file descriptor in `fd` for use with epoll, poll or select. It is readable whenever
@@ -556,29 +825,42 @@ quorate_code quorate_init(const quorate_queue *queue, uint64_t user_data);
 // that takes, and fails only if the replica has failed or diverged, or was stopped or removed.
 quorate_code quorate_ready(const quorate_queue *queue, uint64_t user_data);
 
-// Proposes a command on any replica. The request completes with the reply from `apply` once a
-// majority has logged the command and this replica has applied it. The commands that one thread
-// passes to this function take effect in that order, although any may fail. The library
-// retries across leader changes, and never applies a command twice.
+// Proposes a command on any replica, or through a client. The request completes with the reply
+// from `apply` once a majority has logged the command and the replica has applied it. `value` is
+// its slot, or after a retry possibly a later one. A rejection does not wait for earlier commands.
+//
+// The commands that one thread passes to this function take effect in that order, although any may
+// fail. If they depend on each other, use quorate_session_propose(). The library retries across
+// leader changes, and never applies a command twice.
 quorate_code quorate_propose(const quorate_queue *queue,
                              const void *command,
                              size_t size,
                              uint64_t user_data);
 
-// Runs a linearizable query: it sees every command that completed anywhere before this call.
+// Runs a linearizable query: it sees every command that completed anywhere before this call. For
+// all queries, `value` is the newest slot that the query has seen.
 quorate_code quorate_query(const quorate_queue *queue,
                            const void *query,
                            size_t size,
                            uint64_t user_data);
 
-// Runs a query on this replica's current state, which may be out of date. It needs no quorum,
+// Runs a query once the replica has applied `slot`, without contacting the leader. Pass the slot
+// of a command, a query or an event, from any replica, to see no older state than that.
+quorate_code quorate_query_at_least(const quorate_queue *queue,
+                                    uint64_t slot,
+                                    const void *query,
+                                    size_t size,
+                                    uint64_t user_data);
+
+// Runs a query on the replica's current state, which may be out of date. It needs no quorum,
 // except that a restarted on-disk state may first have to be confirmed by a leader.
 quorate_code quorate_query_stale(const quorate_queue *queue,
                                  const void *query,
                                  size_t size,
                                  uint64_t user_data);
 
-// Completes when this replica has applied every command that completed before this call.
+// Completes when the replica has applied every command that completed before this call. `value` is
+// a slot that includes them all.
 quorate_code quorate_barrier(const quorate_queue *queue, uint64_t user_data);
 
 // Completes when this replica is the leader, and has applied every command from earlier leaders
@@ -687,8 +969,76 @@ quorate_code quorate_rebuild(const quorate_queue *queue, uint64_t user_data);
 quorate_code quorate_backup(const quorate_queue *queue, const char *path, uint64_t user_data);
 
 // Completes with the next quorate_event, and never times out. Events are collected from the moment
-// the queue is created. Call this again after each completion.
+// the queue is created. Call this again after each completion. For the events that your state
+// machine emits, see quorate_subscribe() instead.
 quorate_code quorate_next_event(const quorate_queue *queue, uint64_t user_data);
+
+// Opens a session through the queue's client, and ends any earlier one with this `name`, in
+// whichever process. The name has 1 to 256 bytes. This stores the handle in `session` at once, and
+// you must free it whatever the outcome. Use it once the request has completed successfully.
+// `value` is the session's ID.
+//
+// The client renews the session in the background. If your process dies, freezes or loses its
+// network for `ttl_ms`, which must be at least 50, the session ends. Elections and outages of the
+// cluster don't expire it.
+quorate_code quorate_session_open(const quorate_queue *queue,
+                                  const char *name,
+                                  uint64_t ttl_ms,
+                                  uint64_t user_data,
+                                  quorate_session **session);
+
+// Returns the ID that the state machine sees, or 0 if the session was never opened. It is higher
+// than that of every earlier session, so other systems can use it to fence off a former holder of
+// a lock.
+uint64_t quorate_session_id(const quorate_session *session);
+
+// Returns a slot by which the session was open, or 0 if it was never opened. Subscribe from
+// quorate_position_after() with this slot to get all events that the session's commands cause.
+uint64_t quorate_session_slot(const quorate_session *session);
+
+// Like quorate_propose(), but the command only takes effect if all of the session's earlier ones
+// have. Any error ends the session, whether this call returns it or the completion has it. The one
+// exception is a command that has taken effect, but whose reply was too large to keep.
+//
+// The command is never refused as busy, even by a full queue. If the session has 32,768 commands
+// or 64 MiB in flight, this call blocks until there is room. To avoid that in an event loop, check
+// quorate_session_has_room() first.
+//
+// Unless the queue has a timeout of its own, the command only times out once the session has had
+// no reply at all for the client's `timeout`.
+quorate_code quorate_session_propose(const quorate_queue *queue,
+                                     const quorate_session *session,
+                                     const void *command,
+                                     size_t size,
+                                     uint64_t user_data);
+
+// Returns 1 if quorate_session_propose() would not block now. If it returns 0, wait with
+// quorate_session_await_room().
+int quorate_session_has_room(const quorate_session *session);
+
+// Completes when quorate_session_propose() would not block.
+quorate_code quorate_session_await_room(const quorate_queue *queue,
+                                        const quorate_session *session,
+                                        uint64_t user_data);
+
+// Completes when the client learns that the session has ended, or stops renewing it, and never
+// times out. `value` is a quorate_ended.
+//
+// A client that cannot reach the cluster learns nothing, although its session may have expired. To
+// protect another system from such a client, have that system check the session's ID.
+quorate_code quorate_session_await_end(const quorate_queue *queue,
+                                       const quorate_session *session,
+                                       uint64_t user_data);
+
+// Ends the session after its outstanding commands. This completes when the state machine has been
+// told, after which none of the session's commands can take effect. It fails if a command has
+// failed, or if the cluster does not confirm the end within the client's timeout.
+quorate_code quorate_session_close(const quorate_queue *queue,
+                                   const quorate_session *session,
+                                   uint64_t user_data);
+
+// Frees the handle, and closes the session in the background, after its outstanding commands.
+void quorate_session_free(quorate_session *session);
 
 // Appends `size` bytes. If this fails, so does the callback, whatever it returns.
 quorate_code quorate_write(quorate_writer *writer, const void *data, size_t size);

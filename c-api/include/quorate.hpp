@@ -5,10 +5,12 @@
 #ifndef QUORATE_HPP
 #define QUORATE_HPP
 
+#include <chrono>
 #include <cstdlib>
 #include <cxxabi.h>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <stdexcept>
 #include <string>
 #include <string_view>
@@ -20,6 +22,8 @@
 namespace quorate {
 
 using Context = quorate_context;
+using Position = quorate_position;
+using SessionInfo = quorate_session_info;
 
 struct Error : std::runtime_error {
     Error(quorate_code error_code, const char *text) : runtime_error(text), code(error_code) {}
@@ -48,6 +52,40 @@ inline std::string read(quorate_reader *input, size_t size) {
     return bytes;
 }
 
+// See quorate_emit(). Like the next two, this throws in `query`, and for a string that is not
+// UTF-8. So check any text from a command before you make it a topic or a name.
+inline void emit_event(const Context &context, const std::string &topic, std::string_view payload) {
+    check(quorate_emit(&context, topic.c_str(), payload.data(), payload.size()));
+}
+
+inline void keep_session(const Context &context, const std::string &name,
+                         std::chrono::milliseconds ttl) {
+    check(quorate_keep_session(&context, name.c_str(), ttl.count() < 0 ? 0 : ttl.count()));
+}
+
+inline void end_session(const Context &context, const std::string &name) {
+    check(quorate_end_session(&context, name.c_str()));
+}
+
+// The session that has sent the command, or nullptr.
+inline const SessionInfo *command_session(const Context &context) {
+    return quorate_command_session(&context);
+}
+
+inline uint64_t time_ns(const Context &context) { return quorate_time_ns(&context); }
+
+inline std::string format_position(Position position) {
+    char text[QUORATE_POSITION_TEXT_SIZE];
+    check(quorate_position_format(position, text, sizeof text));
+    return text;
+}
+
+inline Position parse_position(const std::string &text) {
+    Position position;
+    check(quorate_position_parse(text.c_str(), &position));
+    return position;
+}
+
 // The base class of InMemory and OnDisk. See quorate_machine for what each method must do. An
 // exception fails the callback, so `apply` must not throw because of an invalid command.
 class StateMachine {
@@ -63,6 +101,8 @@ public:
     virtual void advance(const Context &) {}
     virtual void set_time_back(uint64_t /*by_ms*/) {}
     virtual void enter_new_cluster(const Context &) {}
+    virtual void session_opened(const Context &, const SessionInfo &) {}
+    virtual void session_ended(const Context &, const SessionInfo &, quorate_ended /*why*/) {}
 };
 
 class InMemory : public StateMachine {
@@ -169,6 +209,13 @@ template <class Machine> Table table(Machine &machine) {
     table.advance = notify<Machine, &Machine::advance>;
     table.set_time_back = call<Machine, &Machine::set_time_back>;
     table.enter_new_cluster = notify<Machine, &Machine::enter_new_cluster>;
+    table.session_opened = [](void *state, const Context *at, const SessionInfo *session) {
+        return call<Machine, &Machine::session_opened>(state, *at, *session);
+    };
+    table.session_ended = [](void *state, const Context *at, const SessionInfo *session,
+                             quorate_ended why) {
+        return call<Machine, &Machine::session_ended>(state, *at, *session, why);
+    };
     return table;
 }
 
@@ -274,9 +321,33 @@ public:
     }
 };
 
+class ClientOptions : public detail::Handle<quorate_client_options, quorate_client_options_free> {
+public:
+    // `addresses` looks like "host:port,host:port".
+    explicit ClientOptions(const std::string &addresses) {
+        create(quorate_client_options_new, addresses.c_str());
+    }
+
+    // Reads a configuration file. See quorate_client_options_read().
+    static ClientOptions from_file(const std::string &path) {
+        ClientOptions options;
+        options.create(quorate_client_options_read, path.c_str());
+        return options;
+    }
+
+    ClientOptions &set(const std::string &name, const std::string &value) {
+        check(quorate_client_options_set(*this, name.c_str(), value.c_str()));
+        return *this;
+    }
+
+private:
+    ClientOptions() = default;
+};
+
 class Queue : public detail::Handle<quorate_queue, quorate_queue_free> {
 public:
     explicit Queue(const quorate_replica *replica) { create(quorate_queue_new, replica); }
+    explicit Queue(const quorate_client *client) { create(quorate_client_queue_new, client); }
 
     void propose(std::string_view command, uint64_t user_data = 0) {
         check(quorate_propose(*this, command.data(), command.size(), user_data));
@@ -286,12 +357,129 @@ public:
         check(quorate_query(*this, text.data(), text.size(), user_data));
     }
 
-    // Blocks until any request completes.
-    quorate_completion wait() {
+    void query_at_least(uint64_t slot, std::string_view text, uint64_t user_data = 0) {
+        check(quorate_query_at_least(*this, slot, text.data(), text.size(), user_data));
+    }
+
+    void query_stale(std::string_view text, uint64_t user_data = 0) {
+        check(quorate_query_stale(*this, text.data(), text.size(), user_data));
+    }
+
+    // Returns a completion, if there is one within `timeout_ms`. See quorate_poll().
+    std::optional<quorate_completion> poll(int timeout_ms = 0) {
         quorate_completion completion;
         size_t count;
-        check(quorate_poll(*this, &completion, 1, -1, &count));
-        return completion;
+        check(quorate_poll(*this, &completion, 1, timeout_ms, &count));
+        return count ? std::optional(completion) : std::nullopt;
+    }
+
+    // Blocks until any request completes.
+    quorate_completion wait() { return *poll(-1); }
+
+    int fd() const {
+        int descriptor;
+        check(quorate_queue_fd(*this, &descriptor));
+        return descriptor;
+    }
+};
+
+class Client : public detail::Handle<quorate_client, quorate_client_free> {
+public:
+    explicit Client(const quorate_client_options *options) { create(quorate_connect, options); }
+    explicit Client(const quorate_replica *replica) { create(quorate_connect_local, replica); }
+
+    // Blocks until the client is closed. See quorate_client_close().
+    void close() {
+        Queue queue(*this);
+        check(quorate_client_close(queue, 0));
+        reply(queue.wait());
+    }
+};
+
+class Session : public detail::Handle<quorate_session, quorate_session_free> {
+public:
+    // Starts to open the session. Don't use it before `user_data` has completed on `queue`.
+    Session(const quorate_queue *queue, const std::string &name, std::chrono::milliseconds ttl,
+            uint64_t user_data) {
+        open(queue, name, ttl, user_data);
+    }
+
+    // Blocks until the session is open.
+    Session(const quorate_client *client, const std::string &name, std::chrono::milliseconds ttl) {
+        Queue queue(client);
+        open(queue, name, ttl, 0);
+        reply(queue.wait());
+    }
+
+    uint64_t id() const { return quorate_session_id(*this); }
+    uint64_t slot() const { return quorate_session_slot(*this); }
+    bool has_room() const { return quorate_session_has_room(*this); }
+
+    void propose(const quorate_queue *queue, std::string_view command, uint64_t user_data = 0) {
+        check(quorate_session_propose(queue, *this, command.data(), command.size(), user_data));
+    }
+
+    void await_room(const quorate_queue *queue, uint64_t user_data = 0) {
+        check(quorate_session_await_room(queue, *this, user_data));
+    }
+
+    void await_end(const quorate_queue *queue, uint64_t user_data = 0) {
+        check(quorate_session_await_end(queue, *this, user_data));
+    }
+
+    void close(const quorate_queue *queue, uint64_t user_data = 0) {
+        check(quorate_session_close(queue, *this, user_data));
+    }
+
+private:
+    void open(const quorate_queue *queue, const std::string &name, std::chrono::milliseconds ttl,
+              uint64_t user_data) {
+        uint64_t ttl_ms = ttl.count() < 0 ? 0 : ttl.count();
+        create(quorate_session_open, queue, name.c_str(), ttl_ms, user_data);
+    }
+};
+
+class Feed : public detail::Handle<quorate_feed, quorate_feed_free> {
+public:
+    struct Event {
+        Position position;
+        // Valid until the next poll.
+        std::string_view payload;
+    };
+
+    // `Position{}` is before the first event.
+    Feed(const quorate_queue *queue, const std::string &topic, Position after) {
+        create(quorate_subscribe, queue, topic.c_str(), after);
+    }
+
+    // Returns the next event, if there is one within `timeout_ms`. See quorate_feed_poll().
+    std::optional<Event> poll(int timeout_ms = 0) {
+        quorate_feed_event event;
+        size_t count;
+        check(quorate_feed_poll(*this, &event, 1, timeout_ms, &count));
+        if (count == 0) return std::nullopt;
+        return Event{event.position, {static_cast<const char *>(event.payload), event.size}};
+    }
+
+    // Blocks until the next event arrives.
+    Event wait() { return *poll(-1); }
+
+    int fd() const {
+        int descriptor;
+        check(quorate_feed_fd(*this, &descriptor));
+        return descriptor;
+    }
+
+    Position position() const {
+        Position last;
+        check(quorate_feed_position(*this, &last));
+        return last;
+    }
+
+    Position resume_position() const {
+        Position resume;
+        check(quorate_feed_resume_position(*this, &resume));
+        return resume;
     }
 };
 

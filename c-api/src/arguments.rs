@@ -53,6 +53,22 @@ pub(crate) unsafe fn buffer<'a, T>(
     Ok(unsafe { std::slice::from_raw_parts_mut(start.cast(), count) })
 }
 
+/// Like [`buffer`], for the results of a poll, which could never succeed without space.
+///
+/// # Safety
+/// As for [`buffer`].
+pub(crate) unsafe fn poll_buffer<'a, T>(
+    start: *mut T,
+    capacity: usize,
+    name: &str,
+) -> Result<&'a mut [MaybeUninit<T>]> {
+    if capacity == 0 {
+        return Err(Error::invalid("`capacity` must be at least 1"));
+    }
+    // SAFETY: the caller has the same obligation.
+    unsafe { buffer(start, capacity, name) }
+}
+
 /// # Safety
 /// `text` is NULL, or points to a NUL-terminated string that stays unchanged for `'a`.
 pub(crate) unsafe fn string<'a>(text: *const c_char, name: &str) -> Result<&'a str> {

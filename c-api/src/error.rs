@@ -31,9 +31,11 @@ pub enum Code {
     /// The queue is full, the replica is overloaded, or a conflicting admin request is still
     /// running. Poll for completions, then retry.
     QUORATE_BUSY = 4,
-    /// The request exceeds the cluster's size limit. See quorate_set_command_bytes_max().
+    /// The request exceeds the cluster's size limit, or the answer to a query or an event is too
+    /// large for a client. See quorate_set_command_bytes_max().
     QUORATE_TOO_LARGE = 5,
-    /// The replica could not serve the request in time, for example because there is no quorum.
+    /// The request could not be served in time, for example because there is no quorum, or because
+    /// a client cannot connect.
     QUORATE_UNAVAILABLE = 6,
     /// The replica has not joined a cluster yet. See quorate_init().
     QUORATE_NO_CLUSTER = 7,
@@ -45,7 +47,7 @@ pub enum Code {
     /// This replica's log or state machine has failed, its state has diverged, or its data
     /// directory was deleted. Use another replica, and check quorate_status() for the cause.
     QUORATE_REPLICA_FAILED = 10,
-    /// The replica was stopped.
+    /// The replica was stopped, or the client was closed.
     QUORATE_STOPPED = 11,
     /// The membership change is not possible, or this replica was removed.
     QUORATE_MEMBERSHIP = 12,
@@ -54,8 +56,20 @@ pub enum Code {
     /// A bug in Quorate. Please report it.
     QUORATE_INTERNAL = 14,
     /// The application version cannot be activated, or this binary does not support the version
-    /// that its replica needs.
+    /// that its replica needs, or the cluster's protocol is too old for sessions and events.
     QUORATE_VERSION = 15,
+    /// The session has ended, or could not be opened. Open a new one.
+    QUORATE_SESSION_ENDED = 16,
+    /// The feed's next event is no longer retained. See quorate_feed_resume_position().
+    QUORATE_EVENTS_TRIMMED = 17,
+    /// A restore or a recovery has undone events before the feed's position. See
+    /// quorate_feed_resume_position().
+    QUORATE_EVENTS_UNDONE = 18,
+    /// The feed's position is from another cluster.
+    QUORATE_FOREIGN_POSITION = 19,
+    /// The client has reached another cluster than its own. After a restore or a recovery, create a
+    /// new client.
+    QUORATE_WRONG_CLUSTER = 20,
 }
 
 pub(crate) struct Error {
@@ -88,33 +102,40 @@ impl From<io::Error> for Error {
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
         use Reason::*;
-        let code = match &failure {
-            Failure::Unknown(_) => Code::QUORATE_OUTCOME_UNKNOWN,
-            Failure::Rejected(reason) => match reason {
-                Busy => Code::QUORATE_BUSY,
-                TooLarge { .. } => Code::QUORATE_TOO_LARGE,
-                NoCluster | NotInitialized(_) => Code::QUORATE_NO_CLUSTER,
-                LeadershipEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
-                QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
-                LogFailed | NotDurable | Retired | StateMachineFailed | Diverged | Unhealthy(_) => {
-                    Code::QUORATE_REPLICA_FAILED
-                }
-                NotDiverged | InvalidAddress(_) => Code::QUORATE_INVALID,
-                Stopped => Code::QUORATE_STOPPED,
-                Members(_)
-                | NotMember(_)
-                | AlreadyVoter(_)
-                | VoterAbsent(_)
-                | AddressTaken { .. } => Code::QUORATE_MEMBERSHIP,
-                NotUpgraded { .. }
-                | VersionsUnknown(_)
-                | NewerVersionActive(_)
-                | UnsupportedVersion(_) => Code::QUORATE_VERSION,
-                QuorumAtRisk { .. } => Code::QUORATE_QUORUM_AT_RISK,
-                LogFull(_) | CheckpointFailed(_) | CheckpointUnreadable(_) => Code::QUORATE_IO,
-                _ => Code::QUORATE_UNAVAILABLE,
-            },
-        };
+        let code =
+            match &failure {
+                Failure::Unknown(_) => Code::QUORATE_OUTCOME_UNKNOWN,
+                Failure::Rejected(reason) => match reason {
+                    Busy => Code::QUORATE_BUSY,
+                    TooLarge { .. } | ReplyDropped => Code::QUORATE_TOO_LARGE,
+                    NoCluster | NotInitialized(_) => Code::QUORATE_NO_CLUSTER,
+                    LeadershipEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
+                    QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
+                    LogFailed | NotDurable | Retired | StateMachineFailed | Diverged
+                    | Unhealthy(_) => Code::QUORATE_REPLICA_FAILED,
+                    NotDiverged | InvalidAddress(_) | InvalidSession(_) | Privileged
+                    | Undecodable => Code::QUORATE_INVALID,
+                    Stopped => Code::QUORATE_STOPPED,
+                    Members(_)
+                    | NotMember(_)
+                    | AlreadyVoter(_)
+                    | VoterAbsent(_)
+                    | AddressTaken { .. } => Code::QUORATE_MEMBERSHIP,
+                    NotUpgraded { .. }
+                    | VersionsUnknown(_)
+                    | NewerVersionActive(_)
+                    | UnsupportedVersion(_)
+                    | ProtocolTooOld => Code::QUORATE_VERSION,
+                    SessionEnded(_) => Code::QUORATE_SESSION_ENDED,
+                    EventsTrimmed { .. } => Code::QUORATE_EVENTS_TRIMMED,
+                    EventsUndone { .. } => Code::QUORATE_EVENTS_UNDONE,
+                    ForeignPosition => Code::QUORATE_FOREIGN_POSITION,
+                    WrongCluster { .. } => Code::QUORATE_WRONG_CLUSTER,
+                    QuorumAtRisk { .. } => Code::QUORATE_QUORUM_AT_RISK,
+                    LogFull(_) | CheckpointFailed(_) | CheckpointUnreadable(_) => Code::QUORATE_IO,
+                    _ => Code::QUORATE_UNAVAILABLE,
+                },
+            };
         Self::new(code, failure.to_string())
     }
 }
@@ -170,7 +191,20 @@ impl From<StartError> for Error {
 thread_local! {
     static LAST_ERROR: RefCell<CString> = RefCell::default();
     static CALLBACK_ERROR: Cell<Option<String>> = const { Cell::new(None) };
-    static IS_IN_CALLBACK: Cell<bool> = const { Cell::new(false) };
+    static RUNNING: Cell<Option<Access>> = const { Cell::new(None) };
+}
+
+/// What a callback may do to the replicated state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// It runs as a part of a committed slot, so it may emit events and act on sessions.
+    Effects,
+    NoEffects,
+}
+
+/// Whether this thread is inside a callback with [`Access::Effects`].
+pub(crate) fn may_have_effects() -> bool {
+    RUNNING.get() == Some(Access::Effects)
 }
 
 /// Runs the body of an exported function, and catches any panic.
@@ -195,7 +229,7 @@ pub(crate) fn free<T>(value: T) {
 }
 
 pub(crate) fn reject_in_callback() -> Result<()> {
-    if IS_IN_CALLBACK.get() {
+    if RUNNING.get().is_some() {
         return Err(Error::invalid(
             "this function cannot be called from a callback, because it could deadlock: call it \
              from one of your own threads",
@@ -207,16 +241,30 @@ pub(crate) fn reject_in_callback() -> Result<()> {
 /// Calls into C.
 #[inline]
 pub(crate) fn callback<R>(call: impl FnOnce() -> R) -> R {
-    let was_in_callback = IS_IN_CALLBACK.replace(true);
+    callback_with(Access::NoEffects, call)
+}
+
+#[inline]
+fn callback_with<R>(access: Access, call: impl FnOnce() -> R) -> R {
+    let outer = RUNNING.replace(Some(access));
     let returned = call();
-    IS_IN_CALLBACK.set(was_in_callback);
+    RUNNING.set(outer);
     returned
 }
 
 /// Calls a C function that returns 0 on success.
 #[inline]
 pub(crate) fn fallible(name: &str, call: impl FnOnce() -> c_int) -> io::Result<()> {
-    let cause = match callback(call) {
+    fallible_with(Access::NoEffects, name, call)
+}
+
+#[inline]
+pub(crate) fn fallible_with(
+    access: Access,
+    name: &str,
+    call: impl FnOnce() -> c_int,
+) -> io::Result<()> {
+    let cause = match callback_with(access, call) {
         0 => return Ok(()),
         FAILED if let Ok(Some(message)) = CALLBACK_ERROR.try_with(Cell::take) => message,
         errno @ 1.. => io::Error::from_raw_os_error(errno).to_string(),

@@ -9,15 +9,23 @@
 )]
 
 mod arguments;
+mod client;
+mod client_options;
+mod context;
+mod endpoint;
 mod error;
+mod feed;
 mod logging;
 mod machine;
 mod options;
+mod position;
 mod problems;
 mod queue;
 mod repair;
 mod replay;
 mod replica;
 mod requests;
+mod session;
+mod signal;
 mod snapshot;
 mod streams;

@@ -7,7 +7,9 @@
 //! the call.
 
 use crate::arguments::{required, string};
-use crate::error::{Error, Result, callback, fallible};
+use crate::context::{Context, Ended, SessionInfo, SessionNames};
+use crate::error::Access::{self, Effects, NoEffects};
+use crate::error::{Error, Result, callback, fallible, fallible_with};
 use crate::snapshot::{Directory, Scratch};
 use crate::streams::{Reader, Writer, reading, writing};
 use bytes::BufMut;
@@ -17,7 +19,7 @@ use quorate::durable::{
 };
 use quorate::{
     AnyStateMachine, ApplicationIdentity, Builder, BytesMut, CheckpointView, MachineKind,
-    StateMachine,
+    StateMachine, session,
 };
 use std::ffi::{c_char, c_int, c_void};
 use std::io::{self, Read, Write};
@@ -25,26 +27,6 @@ use std::mem::{MaybeUninit, offset_of};
 use std::ops::RangeInclusive;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, mpsc};
-
-/// Where and when a command or query runs.
-#[repr(C)]
-pub struct Context {
-    /// The command's position in the log. Several commands can share a slot. For a query, this is
-    /// the last applied slot.
-    pub slot: u64,
-    /// Milliseconds since the Unix epoch. A command sees the same value on every replica, and it
-    /// only decreases through quorate_reset_time(). A query sees this replica's own estimate, so
-    /// use that only for display.
-    pub time_ms: u64,
-    /// The active application version, which is the same on every replica at this slot.
-    pub version: u32,
-}
-
-impl From<&quorate::Context> for Context {
-    fn from(context: &quorate::Context) -> Self {
-        Self { slot: context.slot.0, time_ms: context.time_ms, version: context.version }
-    }
-}
 
 /// Your state machine. Zero the struct, set `size`, `state`, `apply` and `query`, and then fill in
 /// either the fields marked "In memory" or those marked "On disk". quorate_start() fails if a
@@ -186,6 +168,22 @@ pub struct Machine {
     /// Optional: the name of the state's type, which quorate.hpp fills in. It identifies an
     /// application without `application_name`, and may change with `newest_version`.
     pub type_name: *const c_char,
+
+    /// Optional: called when a session has been opened, before its first command. If it has fenced
+    /// another one, `session_ended` has been called for that one.
+    pub session_opened: Option<
+        unsafe extern "C" fn(state: *mut c_void, context: &Context, session: &SessionInfo) -> c_int,
+    >,
+    /// Optional: called once for each session, after its last command, and in the same slot on
+    /// every replica. Release the client's locks or cancel its orders here.
+    pub session_ended: Option<
+        unsafe extern "C" fn(
+            state: *mut c_void,
+            context: &Context,
+            session: &SessionInfo,
+            why: Ended,
+        ) -> c_int,
+    >,
 }
 
 impl Machine {
@@ -196,7 +194,8 @@ impl Machine {
     unsafe fn read(machine: *const Self) -> Result<Self> {
         // SAFETY: the table begins with its size in every version of the header.
         let size = *required(unsafe { machine.cast::<usize>().as_ref() }, "machine")?;
-        if ![offset_of!(Self, application_name), size_of::<Self>()].contains(&size) {
+        let earlier_sizes = [offset_of!(Self, application_name), offset_of!(Self, session_opened)];
+        if size != size_of::<Self>() && !earlier_sizes.contains(&size) {
             return Err(Error::invalid(
                 "the state machine's `size` field is wrong: set it to sizeof(quorate_machine), and \
                  compile with the header that matches this library version",
@@ -365,6 +364,7 @@ impl Callbacks {
     #[inline]
     fn execute(
         &self,
+        access: Access,
         name: &str,
         function: Option<Execute>,
         context: &quorate::Context,
@@ -374,7 +374,7 @@ impl Callbacks {
         let context = Context::from(context);
         let (data, size) = (request.as_ptr().cast(), request.len());
         // SAFETY: the table's contract.
-        writing(name, &mut reply.writer(), |out| unsafe {
+        writing(access, name, &mut reply.writer(), |out| unsafe {
             checked(function)(self.table.state, &context, data, size, out)
         })
     }
@@ -387,7 +387,34 @@ impl Callbacks {
     ) -> io::Result<()> {
         let Some(function) = function else { return Ok(()) };
         // SAFETY: the table's contract.
-        fallible(name, || unsafe { function(self.table.state, &context.into()) })
+        fallible_with(Effects, name, || unsafe { function(self.table.state, &context.into()) })
+    }
+
+    fn session_opened(
+        &self,
+        context: &quorate::Context,
+        session: &session::SessionInfo,
+    ) -> io::Result<()> {
+        let Some(function) = self.table.session_opened else { return Ok(()) };
+        let session = SessionNames::new(session.clone());
+        // SAFETY: the table's contract.
+        fallible_with(Effects, "session_opened", || unsafe {
+            function(self.table.state, &context.into(), session.info())
+        })
+    }
+
+    fn session_ended(
+        &self,
+        context: &quorate::Context,
+        session: &session::SessionInfo,
+        why: session::Ended,
+    ) -> io::Result<()> {
+        let Some(function) = self.table.session_ended else { return Ok(()) };
+        let session = SessionNames::new(session.clone());
+        // SAFETY: the table's contract.
+        fallible_with(Effects, "session_ended", || unsafe {
+            function(self.table.state, &context.into(), session.info(), why.into())
+        })
     }
 
     fn set_time_back(&self, by_ms: u64) -> io::Result<()> {
@@ -423,6 +450,23 @@ macro_rules! shared_methods {
             self.callbacks.notify("enter_new_cluster", function, context)
         }
 
+        fn session_opened(
+            &mut self,
+            context: &quorate::Context,
+            session: &session::SessionInfo,
+        ) -> io::Result<()> {
+            self.callbacks.session_opened(context, session)
+        }
+
+        fn session_ended(
+            &mut self,
+            context: &quorate::Context,
+            session: &session::SessionInfo,
+            why: session::Ended,
+        ) -> io::Result<()> {
+            self.callbacks.session_ended(context, session, why)
+        }
+
         fn versions(&self) -> RangeInclusive<u32> {
             let Machine { oldest_version, newest_version, .. } = self.callbacks.table;
             oldest_version.max(1)..=newest_version.max(1)
@@ -446,12 +490,26 @@ impl StateMachine for InMemory {
 
     fn apply(&mut self, context: &quorate::Context, command: &[u8], reply: &mut BytesMut) {
         let callbacks = &self.callbacks;
-        or_unwind(callbacks.execute("apply", callbacks.table.apply, context, command, reply));
+        or_unwind(callbacks.execute(
+            Effects,
+            "apply",
+            callbacks.table.apply,
+            context,
+            command,
+            reply,
+        ));
     }
 
     fn query(&self, context: &quorate::Context, query: &[u8], reply: &mut BytesMut) {
         let callbacks = &self.callbacks;
-        or_unwind(callbacks.execute("query", callbacks.table.query, context, query, reply));
+        or_unwind(callbacks.execute(
+            NoEffects,
+            "query",
+            callbacks.table.query,
+            context,
+            query,
+            reply,
+        ));
     }
 
     fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
@@ -459,7 +517,7 @@ impl StateMachine for InMemory {
         let Some(frozen) = or_unwind(Frozen::new(&self.callbacks)) else {
             let mut image = Vec::new();
             // SAFETY: the table's contract.
-            or_unwind(writing("save", &mut image, |out| unsafe {
+            or_unwind(writing(NoEffects, "save", &mut image, |out| unsafe {
                 checked(save)(state, out, version)
             }));
             return Some(CheckpointView::new(move |out| out.write_all(&image)));
@@ -507,7 +565,7 @@ impl Frozen {
 
     fn save(self, out: &mut dyn Write, version: u32) -> io::Result<()> {
         // SAFETY: the table's contract. The copy is not released before `self` is dropped.
-        writing("save", out, |out| unsafe {
+        writing(NoEffects, "save", out, |out| unsafe {
             checked(self.callbacks.table.save)(self.copy, out, version)
         })
     }
@@ -556,7 +614,14 @@ impl DurableStateMachine for OnDisk {
         command: &[u8],
         reply: &mut BytesMut,
     ) -> io::Result<()> {
-        self.callbacks.execute("apply", self.callbacks.table.apply, context, command, reply)
+        self.callbacks.execute(
+            Effects,
+            "apply",
+            self.callbacks.table.apply,
+            context,
+            command,
+            reply,
+        )
     }
 
     fn query(
@@ -565,7 +630,14 @@ impl DurableStateMachine for OnDisk {
         query: &[u8],
         reply: &mut BytesMut,
     ) -> io::Result<()> {
-        self.callbacks.execute("query", self.callbacks.table.query, context, query, reply)
+        self.callbacks.execute(
+            NoEffects,
+            "query",
+            self.callbacks.table.query,
+            context,
+            query,
+            reply,
+        )
     }
 
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
@@ -576,7 +648,7 @@ impl DurableStateMachine for OnDisk {
         let Machine { state, position, .. } = self.callbacks.table;
         let mut bytes = Vec::new();
         // SAFETY: the table's contract.
-        writing("position", &mut bytes, |out| unsafe { checked(position)(state, out) })?;
+        writing(NoEffects, "position", &mut bytes, |out| unsafe { checked(position)(state, out) })?;
         Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
     }
 

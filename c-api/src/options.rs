@@ -51,6 +51,7 @@ fn key_of(name: &str) -> &str {
         "readmit" => "replica.readmit",
         "protocol" => "replica.protocol_max",
         "command_bytes_max" => "replica.command_bytes_max",
+        "event_bytes_max" => "replica.event_bytes_max",
         "window_slots_max" => "replica.window_slots_max",
         "dedicated_core" => "replica.dedicated_core",
         "checkpoint_log_bytes" => "checkpoints.log_bytes",
@@ -63,19 +64,9 @@ fn key_of(name: &str) -> &str {
 }
 
 impl Options {
-    fn set(
-        &mut self,
-        name: &str,
-        value: &str,
-    ) -> std::result::Result<(), Box<dyn std::error::Error>> {
+    fn set(&mut self, name: &str, value: &str) -> Parsed<()> {
         match name {
-            "secret" if value.len() < Secret::BYTES_MIN => {
-                return Err(
-                    "the secret needs at least 16 bytes; generate one with `openssl rand -hex 32`"
-                        .into(),
-                );
-            }
-            "secret" => self.secret = Some(value.into()),
+            "secret" => self.secret = Some(parse_secret(value)?),
             "unstable.passive" => {
                 let followers = if value.parse()? { "passive" } else { "active" };
                 self.config.set("unstable.followers", followers)?;
@@ -113,7 +104,37 @@ impl Options {
     }
 }
 
-fn invalid(error: impl ToString) -> Error {
+/// The result of parsing an option's value.
+pub(crate) type Parsed<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+pub(crate) fn parse_secret(value: &str) -> Parsed<Secret> {
+    if value.len() < Secret::BYTES_MIN {
+        return Err(
+            "the secret needs at least 16 bytes; generate one with `openssl rand -hex 32`".into()
+        );
+    }
+    Ok(value.into())
+}
+
+/// The body of a function that sets an option.
+///
+/// # Safety
+/// `name` and `value` are strings or NULL.
+pub(crate) unsafe fn set_option<T>(
+    options: Option<&mut T>,
+    name: *const c_char,
+    value: *const c_char,
+    set: fn(&mut T, &str, &str) -> Parsed<()>,
+) -> Code {
+    entry(|| {
+        // SAFETY: the caller has the same obligation.
+        let (name, value) = unsafe { (string(name, "name")?, string(value, "value")?) };
+        let outcome = set(required(options, "options")?, name, value);
+        outcome.map_err(|error| Error::invalid(format!("cannot set the option `{name}`: {error}")))
+    })
+}
+
+pub(crate) fn invalid(error: impl ToString) -> Error {
     Error::invalid(error.to_string())
 }
 
@@ -200,6 +221,14 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// trusted_fabric              false   "true" allows TLS together with RDMA, which carries the log
 ///                                     in clear text.
 ///
+/// remote.listen                       The address for clients. See quorate_connect().
+/// remote.secret_file                  A file with their secret, which must differ from `secret`.
+/// remote.tls_certificate              A PEM file with a certificate for that address. By default,
+///                                     the port uses the replica's three TLS files, if it has them.
+/// remote.tls_key                      A PEM file with the certificate's private key.
+/// remote.tls_ca                       A PEM file with the CAs of the clients' certificates.
+/// remote.threads              0       The threads for clients, or 0 to choose from the CPUs.
+///
 /// metrics.listen                      The address for the status page, the metrics and the probes.
 /// admin.listen                        The address for `quorate status` and the other commands.
 /// admin.secret_file                   A file with their secret, which must differ from `secret`.
@@ -244,6 +273,8 @@ pub unsafe extern "C" fn quorate_options_add_member(
 ///                                     compatible with older releases of this library.
 /// command_bytes_max           8.25MiB A new cluster's command size limit, below 32MiB. See
 ///                                     quorate_set_command_bytes_max().
+/// event_bytes_max             64MiB   How many bytes of the newest events to keep for subscribers.
+///                                     For an on-disk state, the default is 4MiB.
 /// window_slots_max            8192    How many slots may be proposed but not yet committed.
 /// dedicated_core                      A CPU number. The replica's thread polls there and never
 ///                                     sleeps. Threads that your callbacks create inherit it.
@@ -270,14 +301,8 @@ pub unsafe extern "C" fn quorate_options_set(
     name: *const c_char,
     value: *const c_char,
 ) -> Code {
-    entry(|| {
-        // SAFETY: the caller passes a string or NULL.
-        let name = unsafe { string(name, "name") }?;
-        // SAFETY: the caller passes a string or NULL.
-        let value = unsafe { string(value, "value") }?;
-        let outcome = required(options, "options")?.set(name, value);
-        outcome.map_err(|error| Error::invalid(format!("cannot set the option `{name}`: {error}")))
-    })
+    // SAFETY: the caller passes strings or NULL.
+    unsafe { set_option(options, name, value, Options::set) }
 }
 
 /// Frees the options. A running replica does not need them.

@@ -1,36 +1,32 @@
-//! The completion queue: a minimal executor for the futures that [`Handle`] returns.
+//! The completion queue: a minimal executor for the futures of a replica or a client.
 //!
-//! The replica's thread only records which request has finished, and signals the descriptor if the
+//! The library's threads only record which request has finished, and signal the descriptor if the
 //! queue was empty. We don't offer completion callbacks, because they would run application code
 //! under the replica's lock.
 
-use crate::arguments::{buffer, output, required};
+use crate::arguments::{output, poll_buffer, required};
+use crate::client::Client;
+use crate::endpoint::{Endpoint, Local};
 use crate::error::{Code, Error, Result, entry, free, reject_in_callback};
 use crate::replica::Replica;
-use parking_lot::{Condvar, Mutex};
-use quorate::status::Subscription;
-use quorate::{Bytes, Handle, Pending};
-use quorate_ffi::thread::CpuMask;
-use rustix::event::{EventfdFlags, eventfd};
+use crate::signal::Signal;
+use parking_lot::Mutex;
+use quorate::{Bytes, Pending, PendingWithSlot};
 use std::collections::VecDeque;
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{self, Poll, Wake, Waker};
-use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
+use std::task::{self, Poll, Waker};
+use std::time::Duration;
 
 /// cbindgen:ignore
 const REQUESTS_MAX: usize = 65_536;
 /// cbindgen:ignore
 const UNPOLLED_BYTES_MAX: usize = 256 << 20;
-
-/// The slot number that stands for [`Requests::commands`].
+/// An idle task keeps space for this many requests.
 /// cbindgen:ignore
-const COMMANDS: usize = usize::MAX;
+const IDLE_CAPACITY_MAX: usize = 64;
 
 /// What quorate_next_event() reports. New values may be added, so ignore any that you don't
 /// recognize.
@@ -79,179 +75,104 @@ pub(crate) struct Success {
 }
 
 pub(crate) enum Request {
-    /// The replica answers these in order.
-    Command(Pending),
-    /// A request that is polled individually, such as a query. Unlike `Other`, it needs no box.
+    /// A command or a query. Unlike `Other`, it needs no box.
     Reply(Pending),
-    Other(Pin<Box<dyn Future<Output = Result<Success>> + Send>>),
+    Other(Operation),
 }
 
-/// Sends requests to one replica and collects their completions. A replica can have many queues,
-/// typically one per thread. A queue refuses requests with QUORATE_BUSY while it has 65,536
-/// outstanding ones, or 256 MiB of replies that were not polled.
+type Operation = Pin<Box<dyn Future<Output = Result<Success>> + Send>>;
+
+/// Sends requests to one replica or through one client, and collects their completions. Either can
+/// have many queues, typically one per thread. A queue refuses requests with QUORATE_BUSY while it
+/// has 65,536 outstanding ones, or 256 MiB of replies that were not polled.
 pub struct Queue {
-    /// Locked before `signal`, and never by the replica.
+    /// Locked before `signal`, and never by the library's threads.
     requests: Mutex<Requests>,
     signal: Arc<Signal>,
-    default_handle: Handle,
-    pub(crate) events: Arc<tokio::sync::Mutex<Subscription>>,
-    /// Each backup needs its own thread, so we only allow one at a time.
-    pub(crate) backups: Arc<Semaphore>,
-    /// The replica's CPUs, for the backup thread.
-    pub(crate) cpus: CpuMask,
+    /// Has the default timeout.
+    pub(crate) default_endpoint: Endpoint,
 }
 
 struct Requests {
-    handle: Handle,
-    /// Commands with the same timeout, oldest first. Only the oldest has a waker, because waking
-    /// each one would cost about as much as replicating it.
-    commands: VecDeque<(u64, Pending)>,
-    commands_waker: Waker,
-    slots: Vec<Slot>,
-    free_slots: Vec<usize>,
-    /// An empty vector to swap with [`Readiness::woken`].
+    /// Has `timeout`.
+    endpoint: Endpoint,
+    timeout: Option<Duration>,
+    /// The requests whose completions have not been polled yet.
+    count: usize,
+    tasks: Vec<Task>,
+    idle_tasks: Vec<usize>,
+    /// The tasks of the two newest batches. Callers often alternate between commands and queries.
+    newest_tasks: [usize; 2],
+    /// An empty vector to swap with the signal's.
     spare: Vec<usize>,
-    finished: VecDeque<(u64, Result<Success>)>,
-    finished_bytes: usize,
+    finished: Finished,
+}
+
+/// A reusable entry with a waker, for either one batch or one operation. A stale wake-up only costs
+/// an extra poll.
+struct Task {
+    waker: Waker,
+    /// Requests of the same batch with their `user_data`, oldest first. We only wait on the oldest,
+    /// because waking each one would cost about as much as replicating it.
+    batch: VecDeque<(u64, PendingWithSlot)>,
+    operation: Option<(u64, Operation)>,
+}
+
+#[derive(Default)]
+struct Finished {
+    outcomes: VecDeque<(u64, Result<Success>)>,
+    bytes: usize,
     /// What the last poll's completions point to.
     lent_replies: Vec<Bytes>,
     lent_errors: Vec<CString>,
 }
 
-/// A reusable entry for a request and its `user_data`. A stale wake-up only costs an extra poll.
-struct Slot {
-    waker: Waker,
-    request: Option<(u64, Request)>,
-}
-
-struct SlotWaker(Arc<Signal>, usize);
-
-impl Wake for SlotWaker {
-    fn wake(self: Arc<Self>) {
-        self.0.raise(Some(self.1));
-    }
-}
-
-#[derive(Default)]
-struct Signal {
-    readiness: Mutex<Readiness>,
-    raised: Condvar,
-    /// Whether [`Readiness::woken`] has entries, so that submitting a request needs no lock.
-    has_woken: AtomicBool,
-}
-
-#[derive(Default)]
-struct Readiness {
-    woken: Vec<usize>,
-    /// Whether a poll may find something. The descriptor is readable exactly while this is set.
-    is_raised: bool,
-    /// Created on demand, so that callers who don't use it don't pay for its system calls.
-    descriptor: Option<OwnedFd>,
-}
-
-impl Signal {
-    fn raise(&self, woken: Option<usize>) {
-        let mut readiness = self.readiness.lock();
-        readiness.woken.extend(woken);
-        self.has_woken.store(!readiness.woken.is_empty(), Ordering::Relaxed);
-        if !std::mem::replace(&mut readiness.is_raised, true) {
-            if let Some(descriptor) = &readiness.descriptor {
-                let _ = rustix::io::write(descriptor, &1u64.to_ne_bytes());
-            }
-            drop(readiness);
-            self.raised.notify_all();
-        }
+impl Task {
+    fn is_idle(&self) -> bool {
+        self.batch.is_empty() && self.operation.is_none()
     }
 
-    /// Call this only while holding [`Requests`] with nothing finished.
-    fn lower(&self) {
-        let mut readiness = self.readiness.lock();
-        if readiness.woken.is_empty()
-            && std::mem::take(&mut readiness.is_raised)
-            && let Some(descriptor) = &readiness.descriptor
+    fn advance(&mut self, finished: &mut Finished) {
+        let context = &mut task::Context::from_waker(&self.waker);
+        if let Some((user_data, operation)) = &mut self.operation
+            && let Poll::Ready(outcome) = operation.as_mut().poll(context)
         {
-            let _ = rustix::io::read(descriptor, &mut [0; 8]);
+            finished.push((*user_data, outcome));
+            self.operation = None;
         }
-    }
 
-    /// Returns false if the deadline passes first.
-    fn wait(&self, deadline: Option<Instant>) -> bool {
-        let mut readiness = self.readiness.lock();
-        match deadline {
-            None => self.raised.wait_while(&mut readiness, |it| !it.is_raised),
-            Some(at) => _ = self.raised.wait_while_until(&mut readiness, |it| !it.is_raised, at),
-        }
-        readiness.is_raised
-    }
-}
-
-fn poll_reply(pending: &mut Pending, context: &mut task::Context<'_>) -> Poll<Result<Success>> {
-    Pin::new(pending).poll(context).map(|reply| Ok(Success { reply: reply?, ..Success::default() }))
-}
-
-impl Requests {
-    /// Polls a slot's request. Returns `true` if it has finished.
-    fn advance(&mut self, index: usize) -> bool {
-        let slot = &mut self.slots[index];
-        let Some((user_data, request)) = &mut slot.request else { return false };
-        let context = &mut task::Context::from_waker(&slot.waker);
-        let polled = match request {
-            Request::Command(pending) | Request::Reply(pending) => poll_reply(pending, context),
-            Request::Other(future) => future.as_mut().poll(context),
+        let mut poll = |(user_data, pending): &mut (u64, PendingWithSlot)| {
+            let Poll::Ready(outcome) = Pin::new(pending).poll(context) else { return None };
+            let success = |(reply, slot): (Bytes, quorate::Slot)| Success {
+                reply,
+                value: slot.0,
+                ..Success::default()
+            };
+            Some((*user_data, outcome.map(success).map_err(Error::from)))
         };
-        let Poll::Ready(outcome) = polled else { return false };
-        let user_data = *user_data;
-        slot.request = None;
-        self.free_slots.push(index);
-        self.finish(user_data, outcome);
-        true
-    }
-
-    fn finish(&mut self, user_data: u64, outcome: Result<Success>) {
-        self.finished_bytes += outcome.as_ref().map_or(0, |success| success.reply.len());
-        self.finished.push_back((user_data, outcome));
-    }
-
-    fn advance_commands(&mut self) {
-        while let Some(&mut (user_data, ref mut pending)) = self.commands.front_mut()
-            && let Poll::Ready(outcome) =
-                poll_reply(pending, &mut task::Context::from_waker(&self.commands_waker))
+        while let Some(oldest) = self.batch.front_mut().and_then(&mut poll) {
+            self.batch.pop_front();
+            finished.push(oldest);
+        }
+        // The replica may admit the start of a batch, and reject the rest long before that commits.
+        if self.batch.len() > 1
+            && let Some(newest) = self.batch.back_mut().and_then(&mut poll)
         {
-            self.commands.pop_front();
-            self.finish(user_data, outcome);
+            self.batch.pop_back();
+            self.batch.retain_mut(|request| poll(request).map(|it| finished.push(it)).is_none());
+            finished.push(newest);
         }
     }
+}
 
-    fn add(&mut self, signal: &Arc<Signal>, user_data: u64, request: Request) {
-        let index = self.free_slots.pop().unwrap_or_else(|| {
-            let index = self.slots.len();
-            let waker = Arc::new(SlotWaker(Arc::clone(signal), index)).into();
-            self.slots.push(Slot { waker, request: None });
-            index
-        });
-        self.slots[index].request = Some((user_data, request));
-        if self.advance(index) {
-            signal.raise(None);
-        }
-    }
-
-    fn advance_woken(&mut self, signal: &Signal) {
-        let spare = std::mem::take(&mut self.spare);
-        let mut readiness = signal.readiness.lock();
-        let mut woken = std::mem::replace(&mut readiness.woken, spare);
-        signal.has_woken.store(false, Ordering::Relaxed);
-        drop(readiness);
-        for index in woken.drain(..) {
-            match index {
-                COMMANDS => self.advance_commands(),
-                _ => _ = self.advance(index),
-            }
-        }
-        self.spare = woken;
+impl Finished {
+    fn push(&mut self, (user_data, outcome): (u64, Result<Success>)) {
+        self.bytes += outcome.as_ref().map_or(0, |success| success.reply.len());
+        self.outcomes.push_back((user_data, outcome));
     }
 
     fn next_completion(&mut self) -> Option<Completion> {
-        let (user_data, outcome) = self.finished.pop_front()?;
+        let (user_data, outcome) = self.outcomes.pop_front()?;
         let (code, error, Success { reply, value, event }) = match outcome {
             Ok(success) => (Code::QUORATE_OK, c"".as_ptr(), success),
             Err(Error { code, message }) => {
@@ -259,7 +180,7 @@ impl Requests {
             }
         };
         let reply_size = reply.len();
-        self.finished_bytes -= reply_size;
+        self.bytes -= reply_size;
         let reply = match reply_size {
             0 => c"".as_ptr().cast(),
             _ => self.lent_replies.push_mut(reply).as_ptr().cast(),
@@ -268,54 +189,131 @@ impl Requests {
     }
 }
 
+impl Requests {
+    fn advance(&mut self, index: usize) {
+        let task = &mut self.tasks[index];
+        if task.is_idle() {
+            return;
+        }
+        task.advance(&mut self.finished);
+        if task.is_idle() {
+            task.batch.shrink_to(IDLE_CAPACITY_MAX);
+            self.idle_tasks.push(index);
+        }
+    }
+
+    fn advance_woken(&mut self, signal: &Signal) {
+        let mut woken = signal.take_woken(std::mem::take(&mut self.spare));
+        woken.drain(..).for_each(|index| self.advance(index));
+        self.spare = woken;
+    }
+
+    fn idle_task(&mut self, signal: &Arc<Signal>) -> usize {
+        self.idle_tasks.pop().unwrap_or_else(|| {
+            let waker = signal.waker(self.tasks.len());
+            self.tasks.push(Task { waker, batch: VecDeque::new(), operation: None });
+            self.tasks.len() - 1
+        })
+    }
+
+    /// The task that already waits for the batch of `pending`.
+    #[inline]
+    fn task_of(&self, pending: &PendingWithSlot) -> Option<usize> {
+        self.newest_tasks.into_iter().find(|index| {
+            let newest = self.tasks.get(*index).and_then(|task| task.batch.back());
+            newest.is_some_and(|(_, newest)| pending.is_in_batch_of(newest))
+        })
+    }
+
+    #[inline]
+    fn add(&mut self, signal: &Arc<Signal>, user_data: u64, request: Request) {
+        self.count += 1;
+        let index = match request {
+            Request::Reply(pending) => {
+                let pending = pending.with_slot();
+                if let Some(index) = self.task_of(&pending) {
+                    return self.tasks[index].batch.push_back((user_data, pending));
+                }
+                let index = self.idle_task(signal);
+                self.tasks[index].batch.push_back((user_data, pending));
+                self.newest_tasks = [index, self.newest_tasks[0]];
+                index
+            }
+            Request::Other(operation) => {
+                let index = self.idle_task(signal);
+                self.tasks[index].operation = Some((user_data, operation));
+                index
+            }
+        };
+        self.advance(index);
+        if self.tasks[index].is_idle() {
+            signal.raise(None);
+        }
+    }
+}
+
 impl Queue {
+    fn new(endpoint: Endpoint) -> Box<Self> {
+        let requests = Requests {
+            endpoint: endpoint.clone(),
+            timeout: None,
+            count: 0,
+            tasks: Vec::new(),
+            idle_tasks: Vec::new(),
+            newest_tasks: [0; 2],
+            spare: Vec::new(),
+            finished: Finished::default(),
+        };
+        let requests = Mutex::new(requests);
+        Box::new(Self { requests, signal: Arc::default(), default_endpoint: endpoint })
+    }
+
     /// Starts a request with `start`, unless the queue is full.
     #[inline]
     pub(crate) fn submit(
         &self,
         user_data: u64,
-        start: impl FnOnce(&Handle) -> Result<Request>,
+        start: impl FnOnce(&Endpoint) -> Result<Request>,
     ) -> Result<()> {
         reject_in_callback()?;
         let requests = &mut *self.requests.lock();
         // Replies count towards the limit even if the caller never polls.
-        if self.signal.has_woken.load(Ordering::Relaxed) {
+        if self.signal.has_woken() {
             requests.advance_woken(&self.signal);
         }
-        let count = requests.slots.len() - requests.free_slots.len() + requests.finished.len();
-        if count + requests.commands.len() >= REQUESTS_MAX
-            || requests.finished_bytes >= UNPOLLED_BYTES_MAX
-        {
+        if requests.count >= REQUESTS_MAX || requests.finished.bytes >= UNPOLLED_BYTES_MAX {
             return Err(Error::new(
                 Code::QUORATE_BUSY,
                 "the queue is full: collect completions with quorate_poll(), then retry",
             ));
         }
 
-        match start(&requests.handle)? {
-            Request::Command(pending) => {
-                requests.commands.push_back((user_data, pending));
-                if requests.commands.len() == 1 {
-                    requests.advance_commands();
-                }
-                if requests.commands.is_empty() {
-                    self.signal.raise(None);
-                }
-            }
-            request => requests.add(&self.signal, user_data, request),
-        }
+        let request = start(&requests.endpoint)?;
+        requests.add(&self.signal, user_data, request);
         Ok(())
     }
 
+    /// Collects the outcome of a request that has already started, even if the queue is full.
+    pub(crate) fn adopt(&self, user_data: u64, pending: Pending) {
+        self.requests.lock().add(&self.signal, user_data, Request::Reply(pending));
+    }
+
+    /// The timeout from [`quorate_queue_set_timeout`].
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        self.requests.lock().timeout
+    }
+
     fn poll(&self, completions: &mut [MaybeUninit<Completion>]) -> usize {
-        let mut requests = self.requests.lock();
-        requests.lent_replies.clear();
-        requests.lent_errors.clear();
+        let requests = &mut *self.requests.lock();
         requests.advance_woken(&self.signal);
+        let finished = &mut requests.finished;
+        finished.lent_replies.clear();
+        finished.lent_errors.clear();
         let filled =
-            completions.iter_mut().map_while(|it| Some(it.write(requests.next_completion()?)));
+            completions.iter_mut().map_while(|it| Some(it.write(finished.next_completion()?)));
         let count = filled.count();
-        if requests.finished.is_empty() {
+        requests.count -= count;
+        if finished.outcomes.is_empty() {
             self.signal.lower();
         }
         count
@@ -331,49 +329,38 @@ pub extern "C" fn quorate_queue_new(
     entry(|| {
         let queue = output(queue, "queue")?;
         let replica = required(replica, "replica")?;
-        let handle = replica.running.handle();
-        let signal = Arc::default();
-        *queue = Some(Box::new(Queue {
-            requests: Mutex::new(Requests {
-                handle: handle.clone(),
-                commands: VecDeque::new(),
-                commands_waker: Arc::new(SlotWaker(Arc::clone(&signal), COMMANDS)).into(),
-                slots: Vec::new(),
-                free_slots: Vec::new(),
-                spare: Vec::new(),
-                finished: VecDeque::new(),
-                finished_bytes: 0,
-                lent_replies: Vec::new(),
-                lent_errors: Vec::new(),
-            }),
-            signal,
-            events: Arc::new(handle.subscribe().into()),
-            backups: Arc::new(Semaphore::new(1)),
-            cpus: replica.cpus,
-            default_handle: handle,
-        }));
+        let local = Arc::new(Local::new(replica));
+        *queue = Some(Queue::new(Endpoint::Replica(replica.running.handle(), local)));
+        Ok(())
+    })
+}
+
+/// Creates a queue for `client`. Either of them may be freed first. The queue takes commands,
+/// queries, barriers, sessions and subscriptions. Other requests fail with QUORATE_INVALID.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_client_queue_new(
+    client: Option<&Client>,
+    queue: Option<&mut MaybeUninit<Option<Box<Queue>>>>,
+) -> Code {
+    entry(|| {
+        let queue = output(queue, "queue")?;
+        *queue = Some(Queue::new(Endpoint::Client(required(client, "client")?.inner.clone())));
         Ok(())
     })
 }
 
 /// Sets the timeout for future requests on this queue. Pass 0 to restore the default, which is the
-/// `request_timeout` option unless a function's documentation says that it waits longer. Under
-/// overload, a request that has been queued for half of its timeout fails with QUORATE_BUSY.
+/// replica's `request_timeout` or the client's `timeout`, unless a function's documentation says
+/// that it waits longer. Under overload, a request that has been queued in a replica for half of
+/// its timeout fails with QUORATE_BUSY.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_queue_set_timeout(queue: Option<&Queue>, timeout_ms: u32) -> Code {
     entry(|| {
-        let Queue { requests, default_handle, signal, .. } = required(queue, "queue")?;
-        // This polls the outstanding commands, which would fail them inside a callback.
+        let queue = required(queue, "queue")?;
         reject_in_callback()?;
-        let mut requests = requests.lock();
-        // A command with a shorter timeout must not wait behind these.
-        while let Some((user_data, pending)) = requests.commands.pop_front() {
-            requests.add(signal, user_data, Request::Reply(pending));
-        }
-        requests.handle = match timeout_ms {
-            0 => default_handle.clone(),
-            _ => default_handle.with_timeout(Duration::from_millis(timeout_ms.into())),
-        };
+        let mut requests = queue.requests.lock();
+        requests.timeout = (timeout_ms != 0).then(|| Duration::from_millis(timeout_ms.into()));
+        requests.endpoint = queue.default_endpoint.with_timeout(requests.timeout);
         Ok(())
     })
 }
@@ -388,15 +375,7 @@ pub extern "C" fn quorate_queue_fd(
 ) -> Code {
     entry(|| {
         let fd = required(fd, "fd")?.write(-1);
-        let mut readiness = required(queue, "queue")?.signal.readiness.lock();
-        let descriptor = match readiness.descriptor.take() {
-            Some(descriptor) => descriptor,
-            None => {
-                eventfd(readiness.is_raised.into(), EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
-                    .map_err(std::io::Error::from)?
-            }
-        };
-        *fd = readiness.descriptor.insert(descriptor).as_raw_fd();
+        *fd = required(queue, "queue")?.signal.descriptor()?;
         Ok(())
     })
 }
@@ -415,22 +394,9 @@ pub unsafe extern "C" fn quorate_poll(
     entry(|| {
         let count = output(count, "count")?;
         let queue = required(queue, "queue")?;
-        reject_in_callback()?;
         // SAFETY: the caller passes space for `capacity` completions, or NULL.
-        let completions = unsafe { buffer(completions, capacity, "completions") }?;
-        if completions.is_empty() {
-            return Err(Error::invalid("`capacity` must be at least 1"));
-        }
-        *count = queue.poll(completions);
-        if *count == 0 {
-            let timeout = u64::try_from(timeout_ms).ok().map(Duration::from_millis);
-            let deadline = timeout.map(|timeout| Instant::now() + timeout);
-            // Even without a timeout, we return nothing only after seeing the signal lowered.
-            // Otherwise an edge-triggered caller would never get another event.
-            while *count == 0 && queue.signal.wait(deadline) {
-                *count = queue.poll(completions);
-            }
-        }
+        let completions = unsafe { poll_buffer(completions, capacity, "completions") }?;
+        *count = queue.signal.wait_for(timeout_ms, || Ok(queue.poll(completions)))?;
         Ok(())
     })
 }
@@ -438,6 +404,5 @@ pub unsafe extern "C" fn quorate_poll(
 /// Frees the queue and closes its descriptor. Its outstanding requests may still take effect.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_queue_free(queue: Option<Box<Queue>>) {
-    // The replica may keep the signal alive a little longer.
-    free(queue.inspect(|queue| queue.signal.readiness.lock().descriptor = None));
+    free(queue.inspect(|queue| queue.signal.close()));
 }

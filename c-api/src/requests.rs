@@ -1,28 +1,38 @@
 //! The functions that start a request on a [`Queue`].
 
 use crate::arguments::{bytes, required, string};
+use crate::endpoint::Endpoint;
 use crate::error::{Code, Error, Result, entry};
 use crate::options::{check_address, check_id};
 use crate::queue::{Event, Queue, Request, Success};
 use quorate::backup::{BackupError, write_file};
 use quorate::members::{Address, MemberChange};
 use quorate::status::{Availability, Notification};
-use quorate::{Consistency, Failure, Handle, NodeId, Reason};
+use quorate::{Consistency, Failure, Handle, NodeId, Reason, Slot};
 use std::ffi::{c_char, c_void};
 use std::fs::File;
 use std::sync::Arc;
 
 #[inline]
+pub(crate) fn submit_to_any(
+    queue: Option<&Queue>,
+    user_data: u64,
+    start: impl FnOnce(&Endpoint) -> Result<Request>,
+) -> Code {
+    entry(|| required(queue, "queue")?.submit(user_data, start))
+}
+
+/// Starts a request that only a replica's own queue takes.
 fn submit(
     queue: Option<&Queue>,
     user_data: u64,
     start: impl FnOnce(&Handle) -> Result<Request>,
 ) -> Code {
-    entry(|| required(queue, "queue")?.submit(user_data, start))
+    submit_to_any(queue, user_data, |endpoint| start(endpoint.replica()?.0))
 }
 
 /// A request whose completion has a number instead of a reply.
-fn with_value<T: 'static, E: Into<Error>>(
+pub(crate) fn with_value<T: 'static, E: Into<Error>>(
     outcome: impl Future<Output = std::result::Result<T, E>> + Send + 'static,
     value: fn(T) -> u64,
 ) -> Result<Request> {
@@ -49,10 +59,13 @@ pub extern "C" fn quorate_ready(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.ready(), |()| 0))
 }
 
-/// Proposes a command on any replica. The request completes with the reply from `apply` once a
-/// majority has logged the command and this replica has applied it. The commands that one thread
-/// passes to this function take effect in that order, although any may fail. The library
-/// retries across leader changes, and never applies a command twice.
+/// Proposes a command on any replica, or through a client. The request completes with the reply
+/// from `apply` once a majority has logged the command and the replica has applied it. `value` is
+/// its slot, or after a retry possibly a later one. A rejection does not wait for earlier commands.
+///
+/// The commands that one thread passes to this function take effect in that order, although any may
+/// fail. If they depend on each other, use quorate_session_propose(). The library retries across
+/// leader changes, and never applies a command twice.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_propose(
     queue: Option<&Queue>,
@@ -60,13 +73,15 @@ pub unsafe extern "C" fn quorate_propose(
     size: usize,
     user_data: u64,
 ) -> Code {
-    submit(queue, user_data, |handle| {
+    submit_to_any(queue, user_data, |endpoint| {
         // SAFETY: the caller passes `size` readable bytes or NULL.
-        Ok(Request::Command(handle.propose(unsafe { payload(handle, command, size, "command") }?)))
+        let command = unsafe { payload(endpoint.request_bytes_max(), command, size, "command") }?;
+        Ok(Request::Reply(endpoint.propose(command)))
     })
 }
 
-/// Runs a linearizable query: it sees every command that completed anywhere before this call.
+/// Runs a linearizable query: it sees every command that completed anywhere before this call. For
+/// all queries, `value` is the newest slot that the query has seen.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_query(
     queue: Option<&Queue>,
@@ -74,14 +89,25 @@ pub unsafe extern "C" fn quorate_query(
     size: usize,
     user_data: u64,
 ) -> Code {
-    submit(queue, user_data, |handle| {
-        // SAFETY: the caller passes `size` readable bytes or NULL.
-        let query = unsafe { payload(handle, query, size, "query") }?;
-        Ok(Request::Reply(handle.query(query, Consistency::Linearizable)))
-    })
+    // SAFETY: the caller passes `size` readable bytes or NULL.
+    unsafe { submit_query(queue, Consistency::Linearizable, query, size, user_data) }
 }
 
-/// Runs a query on this replica's current state, which may be out of date. It needs no quorum,
+/// Runs a query once the replica has applied `slot`, without contacting the leader. Pass the slot
+/// of a command, a query or an event, from any replica, to see no older state than that.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_query_at_least(
+    queue: Option<&Queue>,
+    slot: u64,
+    query: *const c_void,
+    size: usize,
+    user_data: u64,
+) -> Code {
+    // SAFETY: the caller passes `size` readable bytes or NULL.
+    unsafe { submit_query(queue, Consistency::AtLeast(Slot(slot)), query, size, user_data) }
+}
+
+/// Runs a query on the replica's current state, which may be out of date. It needs no quorum,
 /// except that a restarted on-disk state may first have to be confirmed by a leader.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_query_stale(
@@ -90,10 +116,23 @@ pub unsafe extern "C" fn quorate_query_stale(
     size: usize,
     user_data: u64,
 ) -> Code {
-    submit(queue, user_data, |handle| {
-        // SAFETY: the caller passes `size` readable bytes or NULL.
-        let query = unsafe { payload(handle, query, size, "query") }?;
-        Ok(Request::Reply(handle.query(query, Consistency::Stale)))
+    // SAFETY: the caller passes `size` readable bytes or NULL.
+    unsafe { submit_query(queue, Consistency::Stale, query, size, user_data) }
+}
+
+/// # Safety
+/// As for [`bytes`].
+unsafe fn submit_query(
+    queue: Option<&Queue>,
+    consistency: Consistency,
+    query: *const c_void,
+    size: usize,
+    user_data: u64,
+) -> Code {
+    submit_to_any(queue, user_data, |endpoint| {
+        // SAFETY: the caller has the same obligation.
+        let query = unsafe { payload(endpoint.request_bytes_max(), query, size, "query") }?;
+        Ok(Request::Reply(endpoint.query(query, consistency)))
     })
 }
 
@@ -102,12 +141,11 @@ pub unsafe extern "C" fn quorate_query_stale(
 /// # Safety
 /// As for [`bytes`].
 unsafe fn payload<'a>(
-    handle: &Handle,
+    limit: usize,
     data: *const c_void,
     length: usize,
     name: &str,
 ) -> Result<&'a [u8]> {
-    let limit = handle.command_bytes_max();
     if length > limit {
         return Err(Failure::Rejected(Reason::TooLarge { length, limit }).into());
     }
@@ -115,10 +153,11 @@ unsafe fn payload<'a>(
     unsafe { bytes(data, length, name) }
 }
 
-/// Completes when this replica has applied every command that completed before this call.
+/// Completes when the replica has applied every command that completed before this call. `value` is
+/// a slot that includes them all.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_barrier(queue: Option<&Queue>, user_data: u64) -> Code {
-    submit(queue, user_data, |handle| Ok(Request::Reply(handle.barrier())))
+    submit_to_any(queue, user_data, |endpoint| Ok(Request::Reply(endpoint.barrier())))
 }
 
 /// Completes when this replica is the leader, and has applied every command from earlier leaders
@@ -153,7 +192,7 @@ pub unsafe extern "C" fn quorate_propose_as_leader(
 ) -> Code {
     submit(queue, user_data, |handle| {
         // SAFETY: the caller passes `size` readable bytes or NULL.
-        let command = unsafe { payload(handle, command, size, "command") }?;
+        let command = unsafe { payload(handle.command_bytes_max(), command, size, "command") }?;
         let leadership = handle.try_leadership().filter(|it| it.ballot().pack() == token);
         Ok(Request::Reply(
             leadership.ok_or(Failure::Rejected(Reason::LeadershipEnded))?.propose(command),
@@ -305,13 +344,13 @@ pub unsafe extern "C" fn quorate_backup(
     path: *const c_char,
     user_data: u64,
 ) -> Code {
-    submit(queue, user_data, |handle| {
+    submit_to_any(queue, user_data, |endpoint| {
+        let (handle, local) = endpoint.replica()?;
         // SAFETY: the caller passes a string or NULL.
         let path = unsafe { string(path, "path") }?.to_owned();
         // The working directory may have changed by the time the thread runs.
         let absolute = std::path::absolute(&path).map_err(|error| Error::file(&path, error))?;
-        let queue = required(queue, "queue")?;
-        let permit = Arc::clone(&queue.backups).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(&local.backups).try_acquire_owned().map_err(|_| {
             Error::new(
                 Code::QUORATE_BUSY,
                 "this queue is already writing a backup: wait for it to complete, then retry",
@@ -340,7 +379,7 @@ pub unsafe extern "C" fn quorate_backup(
             let _ = sender.send(outcome);
         };
         let spawn = || quorate_ffi::thread::spawn("quorate-backup", run);
-        queue.cpus.for_new_threads(spawn).map_err(|error| {
+        local.cpus.for_new_threads(spawn).map_err(|error| {
             let advice = "Check the limits on threads and memory for this process";
             std::io::Error::other(format!("cannot start the backup thread: {error}. {advice}"))
         })?;
@@ -356,11 +395,13 @@ pub unsafe extern "C" fn quorate_backup(
 }
 
 /// Completes with the next quorate_event, and never times out. Events are collected from the moment
-/// the queue is created. Call this again after each completion.
+/// the queue is created. Call this again after each completion. For the events that your state
+/// machine emits, see quorate_subscribe() instead.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_next_event(queue: Option<&Queue>, user_data: u64) -> Code {
-    submit(queue, user_data, |handle| {
-        let (events, handle) = (Arc::clone(&required(queue, "queue")?.events), handle.clone());
+    submit_to_any(queue, user_data, |endpoint| {
+        let (handle, local) = endpoint.replica()?;
+        let (events, handle) = (Arc::clone(&local.events), handle.clone());
         Ok(Request::Other(Box::pin(async move {
             let mut events = events.lock().await;
             loop {

@@ -4,7 +4,7 @@
 //! unchecked return value could turn a truncated checkpoint into a valid one.
 
 use crate::arguments::{buffer, bytes, output, required};
-use crate::error::{Code, Result, entry, fallible};
+use crate::error::{Access, Code, Result, entry, fallible, fallible_with};
 use std::ffi::{c_int, c_void};
 use std::io::{self, Read, Write};
 use std::mem::MaybeUninit;
@@ -35,12 +35,13 @@ impl FirstError {
 /// Calls the callback `name` with a writer to `output`.
 #[inline]
 pub(crate) fn writing(
+    access: Access,
     name: &str,
     output: &mut dyn Write,
     call: impl FnOnce(&mut Writer) -> c_int,
 ) -> io::Result<()> {
     let mut writer = Writer { output, error: FirstError::default() };
-    let outcome = fallible(name, || call(&mut writer));
+    let outcome = fallible_with(access, name, || call(&mut writer));
     writer.error.0.map_or(outcome, Err)
 }
 

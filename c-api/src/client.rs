@@ -1,0 +1,82 @@
+//! Creating and closing a client.
+
+use crate::arguments::{output, required};
+use crate::client_options::ClientOptions;
+use crate::error::{Code, Error, entry, free};
+use crate::queue::Queue;
+use crate::replica::Replica;
+use crate::requests::{submit_to_any, with_value};
+use quorate::client::ConnectError;
+use std::ffi::c_char;
+use std::mem::MaybeUninit;
+
+/// A connection to a cluster. It finds the leader, fails over to another replica when necessary,
+/// and retries requests without ever executing a command twice. Each client has a thread, and only
+/// requests of the same client are sent in batches, so create one per process and cluster.
+pub struct Client {
+    pub(crate) inner: quorate::Client,
+}
+
+impl From<ConnectError> for Error {
+    fn from(error: ConnectError) -> Self {
+        let is_io = matches!(error, ConnectError::Thread(_));
+        Self::new(if is_io { Code::QUORATE_IO } else { Code::QUORATE_INVALID }, error.to_string())
+    }
+}
+
+/// Creates a client of a cluster in other processes, whose replicas have the option
+/// `remote.listen`. This copies `options`, returns at once and connects in the background. Send
+/// requests through a queue from quorate_client_queue_new().
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_connect(
+    options: Option<&ClientOptions>,
+    client: Option<&mut MaybeUninit<Option<Box<Client>>>>,
+) -> Code {
+    entry(|| {
+        let client = output(client, "client")?;
+        let inner = quorate::Client::with_options(required(options, "options")?.resolve()?)?;
+        *client = Some(Box::new(Client { inner }));
+        Ok(())
+    })
+}
+
+/// Creates a client of the replica in this process, which needs no client port. Use it to open
+/// sessions there. They have no principal, and cannot fail over to another replica. The replica may
+/// be stopped first.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_connect_local(
+    replica: Option<&Replica>,
+    client: Option<&mut MaybeUninit<Option<Box<Client>>>>,
+) -> Code {
+    entry(|| {
+        let client = output(client, "client")?;
+        let inner = quorate::Client::local(&required(replica, "replica")?.running.handle())?;
+        *client = Some(Box::new(Client { inner }));
+        Ok(())
+    })
+}
+
+/// Returns the transport of the current connection as a static string: "tcp", "rdma" or "shm". It
+/// is empty while the client is not connected, and for NULL.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_client_transport(client: Option<&Client>) -> *const c_char {
+    let transport = client.and_then(|client| client.inner.transport());
+    let name = [c"tcp", c"rdma", c"shm"].into_iter().find(|it| it.to_str().ok() == transport);
+    name.unwrap_or_default().as_ptr()
+}
+
+/// Closes the queue's client, with all of its sessions and feeds. Later requests fail with
+/// QUORATE_STOPPED. This completes when every outstanding command has its outcome, which takes at
+/// most its timeout, and the sessions have ended. It fails if one of those commands has failed.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_client_close(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit_to_any(queue, user_data, |endpoint| with_value(endpoint.client()?.close(), |()| 0))
+}
+
+/// Frees the handle. The client stays open until its queues, sessions and feeds are freed too.
+/// Freeing the last of them closes it, and blocks until that is done, so a program that then exits
+/// loses no command.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_client_free(client: Option<Box<Client>>) {
+    free(client);
+}

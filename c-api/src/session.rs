@@ -1,0 +1,185 @@
+//! A client's named sessions.
+
+use crate::arguments::{bytes, output, required, string};
+use crate::context::Ended;
+use crate::error::{Code, Error, Result, entry, free, reject_in_callback};
+use crate::queue::{Queue, Request};
+use crate::requests::{submit_to_any, with_value};
+use std::ffi::{c_char, c_int, c_void};
+use std::mem::MaybeUninit;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{self, Waker};
+use std::time::Duration;
+
+/// A stream of commands that the state machine knows by name.
+///
+/// The commands that take effect are always the first ones that you proposed, without a gap. So you
+/// can send "cancel A" and "place B" without waiting in between, and B is never placed while A
+/// stands. When a command fails, the session ends, and all later commands fail too.
+///
+/// A session's requests may complete on any queue, so one queue can serve many sessions.
+pub struct Session {
+    /// `None` if a command was refused before the session was open, so that it must never open.
+    opened: Arc<OnceLock<Option<quorate::Session>>>,
+}
+
+fn not_open() -> Error {
+    Error::invalid(
+        "the session is not open: wait until quorate_session_open() has completed successfully \
+         before you use it",
+    )
+}
+
+fn opened(session: Option<&Session>) -> Result<&quorate::Session> {
+    required(session, "session")?.opened.get().and_then(Option::as_ref).ok_or_else(not_open)
+}
+
+fn submit(
+    queue: Option<&Queue>,
+    session: Option<&Session>,
+    user_data: u64,
+    start: impl FnOnce(&quorate::Session) -> Result<Request>,
+) -> Code {
+    submit_to_any(queue, user_data, |_| start(opened(session)?))
+}
+
+/// Opens a session through the queue's client, and ends any earlier one with this `name`, in
+/// whichever process. The name has 1 to 256 bytes. This stores the handle in `session` at once, and
+/// you must free it whatever the outcome. Use it once the request has completed successfully.
+/// `value` is the session's ID.
+///
+/// The client renews the session in the background. If your process dies, freezes or loses its
+/// network for `ttl_ms`, which must be at least 50, the session ends. Elections and outages of the
+/// cluster don't expire it.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_session_open(
+    queue: Option<&Queue>,
+    name: *const c_char,
+    ttl_ms: u64,
+    user_data: u64,
+    session: Option<&mut MaybeUninit<Option<Box<Session>>>>,
+) -> Code {
+    entry(|| {
+        let session = output(session, "session")?;
+        // SAFETY: the caller passes a string or NULL.
+        let name = unsafe { string(name, "name") }?;
+        let opened = Arc::<OnceLock<_>>::default();
+        let handle = Box::new(Session { opened: Arc::clone(&opened) });
+        required(queue, "queue")?.submit(user_data, |endpoint| {
+            let opening = endpoint.client()?.open_session(name, Duration::from_millis(ttl_ms));
+            let open = async move {
+                let session = opening.await?;
+                let id = session.id();
+                opened.set(Some(session)).map(|()| id).map_err(|_| not_open())
+            };
+            with_value(open, |id| id)
+        })?;
+        *session = Some(handle);
+        Ok(())
+    })
+}
+
+/// Returns the ID that the state machine sees, or 0 if the session was never opened. It is higher
+/// than that of every earlier session, so other systems can use it to fence off a former holder of
+/// a lock.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_session_id(session: Option<&Session>) -> u64 {
+    opened(session).map_or(0, quorate::Session::id)
+}
+
+/// Returns a slot by which the session was open, or 0 if it was never opened. Subscribe from
+/// quorate_position_after() with this slot to get all events that the session's commands cause.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_session_slot(session: Option<&Session>) -> u64 {
+    opened(session).map_or(0, |session| session.slot().0)
+}
+
+/// Like quorate_propose(), but the command only takes effect if all of the session's earlier ones
+/// have. Any error ends the session, whether this call returns it or the completion has it. The one
+/// exception is a command that has taken effect, but whose reply was too large to keep.
+///
+/// The command is never refused as busy, even by a full queue. If the session has 32,768 commands
+/// or 64 MiB in flight, this call blocks until there is room. To avoid that in an event loop, check
+/// quorate_session_has_room() first.
+///
+/// Unless the queue has a timeout of its own, the command only times out once the session has had
+/// no reply at all for the client's `timeout`.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_session_propose(
+    queue: Option<&Queue>,
+    session: Option<&Session>,
+    command: *const c_void,
+    size: usize,
+    user_data: u64,
+) -> Code {
+    entry(|| {
+        let opened = required(session, "session")?.opened.get_or_init(|| None);
+        let session = opened.as_ref().ok_or_else(not_open)?;
+        let propose = || {
+            let queue = required(queue, "queue")?;
+            reject_in_callback()?;
+            // SAFETY: the caller passes `size` readable bytes or NULL.
+            let command = unsafe { bytes(command, size, "command") }?;
+            // This may block, so the queue must not be locked meanwhile.
+            let pending = match queue.timeout() {
+                Some(timeout) => session.with_timeout(timeout).propose(command),
+                None => session.propose(command),
+            };
+            queue.adopt(user_data, pending);
+            Ok(())
+        };
+        // Otherwise the next command would leave a gap.
+        propose().inspect_err(|_| drop(session.close()))
+    })
+}
+
+/// Returns 1 if quorate_session_propose() would not block now. If it returns 0, wait with
+/// quorate_session_await_room().
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_session_has_room(session: Option<&Session>) -> c_int {
+    let Ok(session) = opened(session) else { return 1 };
+    pin!(session.room()).poll(&mut task::Context::from_waker(Waker::noop())).is_ready().into()
+}
+
+/// Completes when quorate_session_propose() would not block.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_session_await_room(
+    queue: Option<&Queue>,
+    session: Option<&Session>,
+    user_data: u64,
+) -> Code {
+    submit(queue, session, user_data, |session| with_value(session.room(), |()| 0))
+}
+
+/// Completes when the client learns that the session has ended, or stops renewing it, and never
+/// times out. `value` is a quorate_ended.
+///
+/// A client that cannot reach the cluster learns nothing, although its session may have expired. To
+/// protect another system from such a client, have that system check the session's ID.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_session_await_end(
+    queue: Option<&Queue>,
+    session: Option<&Session>,
+    user_data: u64,
+) -> Code {
+    submit(queue, session, user_data, |it| with_value(it.ended(), |why| Ended::from(why) as u64))
+}
+
+/// Ends the session after its outstanding commands. This completes when the state machine has been
+/// told, after which none of the session's commands can take effect. It fails if a command has
+/// failed, or if the cluster does not confirm the end within the client's timeout.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_session_close(
+    queue: Option<&Queue>,
+    session: Option<&Session>,
+    user_data: u64,
+) -> Code {
+    submit(queue, session, user_data, |session| with_value(session.close(), |()| 0))
+}
+
+/// Frees the handle, and closes the session in the background, after its outstanding commands.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_session_free(session: Option<Box<Session>>) {
+    free(session);
+}
