@@ -5,6 +5,8 @@ mod drop_copy;
 mod gateway;
 mod machine;
 mod messages;
+#[cfg(test)]
+mod simulation;
 mod trace;
 
 use anyhow::{Result, bail};
