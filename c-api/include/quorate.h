@@ -992,8 +992,8 @@ quorate_code quorate_session_open(const quorate_queue *queue,
 // a lock.
 uint64_t quorate_session_id(const quorate_session *session);
 
-// Returns a slot by which the session was open, or 0 if it was never opened. Subscribe from
-// quorate_position_after() with this slot to get all events that the session's commands cause.
+// Returns a slot shortly before the session was opened, or 0 if it never was. Subscribe from
+// quorate_position_after() with this slot to get all events that the session causes.
 uint64_t quorate_session_slot(const quorate_session *session);
 
 // Like quorate_propose(), but the command only takes effect if all of the session's earlier ones

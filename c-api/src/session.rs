@@ -88,8 +88,8 @@ pub extern "C" fn quorate_session_id(session: Option<&Session>) -> u64 {
     opened(session).map_or(0, quorate::Session::id)
 }
 
-/// Returns a slot by which the session was open, or 0 if it was never opened. Subscribe from
-/// quorate_position_after() with this slot to get all events that the session's commands cause.
+/// Returns a slot shortly before the session was opened, or 0 if it never was. Subscribe from
+/// quorate_position_after() with this slot to get all events that the session causes.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_session_slot(session: Option<&Session>) -> u64 {
     opened(session).map_or(0, |session| session.slot().0)

@@ -56,7 +56,7 @@ static std::string a_session_is_reported(const quorate::Replica &replica) {
     session.await_end(queue);
     assert(queue.wait().value == QUORATE_ENDED_CLOSED);
 
-    for (auto call : {"ada says keep", "lease opened", "ada says end"}) {
+    for (auto call : {"ada opened", "ada says keep", "lease opened", "ada says end"}) {
         assert(feed.wait().payload == call);
     }
     client.close();

@@ -218,7 +218,8 @@ impl SessionTable {
     /// leader proposes one.
     pub fn end_epoch(&mut self) {
         self.close_where(|session| session.idle_ms == EPOCH_IDLE_MS, Ended::Closed);
-        self.on_outage();
+        // We don't know when the last leader was lost, so no session counts as overdue.
+        self.on_outage(0);
     }
 
     /// The size of the replies in the table.
@@ -327,7 +328,7 @@ impl SessionTable {
         session.last_used_ms = now_ms;
         if let Some(named) = &mut session.named {
             // Rule S20: it skips nothing.
-            self.names.renew(group.session, named, 0);
+            self.names.renew(group.session, named);
         } else {
             // Rule S4. No real session gets near the limit, which prevents an overflow.
             let given_up_below = group.acknowledged_below.min(SEQUENCE_MAX);

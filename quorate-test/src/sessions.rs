@@ -72,6 +72,7 @@ impl<'a> Sessions<'a> {
     pub(crate) fn grant(&mut self, requests: &[SessionRequest], time_ms: u64) {
         for request in requests {
             match request {
+                SessionRequest::End { name } if self.is_unannounced(name) => {}
                 SessionRequest::End { name } => self.end(name, Ended::Revoked),
                 SessionRequest::Keep { name, ttl } => {
                     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
@@ -83,6 +84,12 @@ impl<'a> Sessions<'a> {
                 }
             }
         }
+    }
+
+    /// Whether `name` is a client's session that the state machine has not heard of yet.
+    fn is_unannounced(&self, name: &str) -> bool {
+        let Some(Open { info, deadline_ms: None }) = self.open.get(name) else { return false };
+        self.changes.iter().any(|call| matches!(call, Call::Opened(it) if it == info))
     }
 
     pub(crate) fn expire(&mut self, time_ms: u64) {

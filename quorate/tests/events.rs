@@ -111,6 +111,19 @@ fn feed_without_a_replica_fails() {
 }
 
 #[test]
+fn local_client_ends_with_its_replica() {
+    let venue = Venue::new(1);
+    let replicas = venue.start_all();
+    let client = quorate::Client::local(&replicas[0].handle()).unwrap();
+    let session = client.open_session("a", TIMEOUT).wait().unwrap();
+    let mut feed = client.subscribe_to("sessions", Position::after(session.slot()));
+    assert_eq!(take(&mut feed, 1), ["a opened"]);
+    drop(replicas);
+    assert_eq!(feed.wait_timeout(TIMEOUT), Err(Failure::Rejected(Reason::Stopped)));
+    assert_eq!(session.ended().wait(), Ok(quorate::session::Ended::Closed));
+}
+
+#[test]
 fn local_feed_ends_with_its_replica() {
     let venue = Venue::new(1);
     let replicas = venue.start_all();

@@ -9,7 +9,8 @@
 //! leader therefore commits a timestamp several times per time to live, and a longer step between
 //! two timestamps does not count in full. A slow cluster still ends a dead client's session, only
 //! later. After an election or a real outage clients also have to find a replica again, so every
-//! session then starts over.
+//! session then starts over. A long step only does that for the sessions that were alive when it
+//! began, or else a cluster whose every commit is that slow would never end one.
 
 use super::{Session, SessionTable};
 use crate::Slot;
@@ -37,6 +38,9 @@ const OUTAGE_MS: u64 = 1_000;
 /// The time that clients get to reconnect after an outage, in addition to their time to live. It
 /// covers one replica that accepts the connection and stays silent, and one that is frozen.
 const RECONNECT_MS: u64 = 3_000;
+/// An outage gives back at most this much of a time to live. Otherwise an election now and then
+/// would keep a long session alive forever.
+const RESTART_MS_MAX: u64 = 10_000;
 /// Further sessions expire in the next slot, so that their callbacks cannot block a replica.
 const EXPIRIES_PER_SLOT: usize = 1_000;
 
@@ -177,9 +181,12 @@ impl Names {
         self.changes.push_back(SessionChange::Ended(named.info, why));
     }
 
-    /// Gives the session its time to live from now on, plus `extra_ms`.
-    pub(super) fn renew(&mut self, number: u64, named: &mut Named, extra_ms: u64) {
-        let deadline_ms = self.clock_ms.saturating_add(named.ttl_ms).saturating_add(extra_ms);
+    /// Gives the session its time to live from now on.
+    pub(super) fn renew(&mut self, number: u64, named: &mut Named) {
+        self.set_deadline(number, named, self.clock_ms.saturating_add(named.ttl_ms));
+    }
+
+    fn set_deadline(&mut self, number: u64, named: &mut Named, deadline_ms: u64) {
         if deadline_ms != named.deadline_ms {
             self.by_deadline.remove(&(named.deadline_ms, number));
             self.by_deadline.insert((deadline_ms, number));
@@ -257,12 +264,14 @@ impl SessionTable {
         }
     }
 
-    /// Renews the session `name` and sets its time to live, or opens one without a client (rule
-    /// S22).
+    /// Opens a session without a client, or renews it and sets its time to live (rule S22).
     pub fn hold(&mut self, slot: Slot, name: &str, ttl_ms: u64) {
         if let Some((number, _)) = self.named(name)
-            && let Some(named) = self.sessions.get_mut(&number).and_then(|it| it.named.as_mut())
+            && let Some(session) = self.sessions.get_mut(&number)
         {
+            // A client paces its renewals by the time to live that it has chosen.
+            let Some(named) = session.named.as_mut().filter(|it| it.is_held) else { return };
+            session.last_used_ms = self.now_ms;
             self.names.remove(number, named);
             named.ttl_ms = ttl_ms;
             named.deadline_ms = self.names.clock_ms.saturating_add(ttl_ms);
@@ -282,7 +291,11 @@ impl SessionTable {
 
     /// Ends the session `name`, if there is one (rule S22).
     pub fn revoke(&mut self, name: &str) {
-        if let Some((number, _)) = self.named(name) {
+        let Some((number, named)) = self.named(name) else { return };
+        // Until the state machine has heard of a client's session, it means the previous one.
+        let is_new =
+            |it: &SessionChange| matches!(it, SessionChange::Opened(it) if *it == named.info);
+        if named.is_held || !self.names.changes.iter().any(is_new) {
             self.close(number, Ended::Revoked);
         }
     }
@@ -312,15 +325,21 @@ impl SessionTable {
         let Some(tick_ms) = self.names.tick_ms() else { return };
         self.names.clock_ms += step_ms.min(2 * tick_ms);
         if step_ms > OUTAGE_MS {
-            self.on_outage();
+            self.on_outage(self.now_ms);
         }
     }
 
+    /// Restarts the time to live of the sessions that were not overdue at `began_ms`.
     #[cold]
-    pub(super) fn on_outage(&mut self) {
+    pub(super) fn on_outage(&mut self, began_ms: u64) {
         for (number, session) in &mut self.sessions {
-            if let Some(named) = &mut session.named {
-                self.names.renew(*number, named, RECONNECT_MS);
+            let silent_ms = began_ms.saturating_sub(session.last_used_ms);
+            if let Some(named) = &mut session.named
+                && silent_ms <= named.ttl_ms.saturating_add(RECONNECT_MS)
+            {
+                let least_ms =
+                    self.names.clock_ms + named.ttl_ms.min(RESTART_MS_MAX) + RECONNECT_MS;
+                self.names.set_deadline(*number, named, named.deadline_ms.max(least_ms));
             }
         }
     }

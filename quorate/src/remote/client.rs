@@ -18,6 +18,9 @@ use std::sync::Arc;
 use std::thread::ThreadId;
 use std::time::Duration;
 
+/// How long a dropped client tries to end its sessions, which would otherwise expire.
+const FAREWELL: Nanos = Nanos::from_millis(1_000);
+
 /// The error returned when a client cannot be created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -117,7 +120,8 @@ impl Client {
     }
 
     /// Creates a client of the replica in this process, which needs no client port. Use it to open
-    /// sessions there. They have no principal, and cannot fail over to another replica.
+    /// sessions there. They have no principal, and cannot fail over to another replica: the client
+    /// closes when it finds that its replica has stopped.
     ///
     /// # Errors
     /// Fails if the client's thread cannot be started.
@@ -237,10 +241,11 @@ impl Client {
     /// Closes the client, with all of its clones, sessions and feeds. Later requests are rejected.
     ///
     /// Resolves when every outstanding command has its outcome, which takes at most its timeout,
-    /// and the sessions have ended. Fails if one of those commands has failed.
+    /// and the sessions have ended. Fails if one of those commands has failed, or if a session
+    /// could not be ended within the timeout.
     #[must_use]
     pub fn close(&self) -> Pending<()> {
-        self.shared.queue.close()
+        self.shared.queue.close(Nanos(u64::MAX))
     }
 
     #[inline]
@@ -296,7 +301,7 @@ impl Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        drop(self.queue.close());
+        drop(self.queue.close(FAREWELL));
         if self.may_wait() {
             self.queue.wait_until_closed();
         }

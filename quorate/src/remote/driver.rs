@@ -144,7 +144,12 @@ impl Driver {
             if disconnect == Disconnect::Close {
                 return;
             }
+            let has_stopped = disconnect == Disconnect::Next(Reason::Stopped);
             self.state.on_disconnect(disconnect, self.now());
+            if has_stopped && matches!(self.target, Target::Local(_)) {
+                // No replica will ever answer, so every deadline may as well have passed.
+                return self.state.on_time(Nanos(u64::MAX));
+            }
         }
     }
 

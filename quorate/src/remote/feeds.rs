@@ -184,7 +184,7 @@ impl Feeds {
         let Some(feed) = self.flights.get(&id).and_then(|key| self.feeds.get_mut(key)) else {
             return;
         };
-        feed.after = page.last();
+        feed.after = page.end(feed.after);
         deliver(&feed.inbox, |inbox| {
             inbox.bytes += window_bytes(&page);
             inbox.pages.push_back(page);

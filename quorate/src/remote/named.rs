@@ -18,13 +18,10 @@ const RENEWAL_INTERVAL_MAX: Nanos = Nanos::from_millis(1_000);
 /// Renewals don't wait for each other, since their outcomes may be stuck behind a large reply.
 const RENEWALS_IN_FLIGHT_MAX: usize = 64;
 
-/// How long a client that is closing tries to end its sessions, which would otherwise expire.
-const FAREWELL: Nanos = Nanos::from_millis(1_000);
-
 /// What a [`super::Session`] asks for, other than commands.
 #[derive(Debug)]
 pub(super) enum NamedRequest {
-    /// The reply is the visible ID, and the slot that has opened the session.
+    /// The reply is the visible ID, and a slot before the session was opened.
     Open {
         name: String,
         ttl: Nanos,
@@ -177,11 +174,11 @@ impl NamedSessions {
     }
 
     /// Closes all sessions, once their commands have their outcomes.
-    pub(super) fn close_all(&mut self, now: Nanos) {
+    pub(super) fn close_all(&mut self, patience: Nanos, now: Nanos) {
         self.failure = None;
         for session in self.sessions.values_mut() {
             if session.closers.is_empty() {
-                session.terms.timeout = session.terms.timeout.min(FAREWELL);
+                session.terms.timeout = session.terms.timeout.min(patience);
             }
             session.begin_closing(now);
             session.settle(now);
@@ -425,11 +422,11 @@ impl NamedSession {
                 return Finding::Refused(reason);
             }
             (Phase::Probing, Ok((slot, _))) => self.phase = Phase::Opening(slot),
-            (Phase::Opening(_), Ok((slot, GroupOutcome::Applied(mut id)))) => {
+            (Phase::Opening(before), Ok((slot, GroupOutcome::Applied(mut id)))) => {
                 (self.phase, self.opened_at) = (Phase::Open, slot);
                 if let Some((opener, _)) = self.opener.take() {
                     let id = id.try_get_u64_le().map_err(|_| Failure::Unknown(Reason::Malformed));
-                    opener.send(id.map(|id| (id, slot)));
+                    opener.send(id.map(|id| (id, before)));
                 }
             }
             (_, Ok((_, GroupOutcome::Ended(why)))) => return Finding::Closed(Some(why)),

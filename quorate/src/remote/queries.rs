@@ -8,8 +8,10 @@ use quorate_consensus::Nanos;
 use quorate_replica::{Consistency, Failure, GroupOutcome, Reason};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Maximum number of batches in flight.
-const IN_FLIGHT_MAX: usize = 512;
+/// Maximum number of batches in flight. Those that wait for a slot have a limit of their own, so
+/// that they cannot hold up the others.
+const IN_FLIGHT_MAX: usize = 256;
+const WAITING_MAX: usize = 512;
 
 #[derive(Debug)]
 struct Read {
@@ -83,12 +85,10 @@ impl Queries {
         for id in self.cancelled.drain(..) {
             ClientMessage::Cancel { id }.encode(output.bytes);
         }
-        // Batches that wait for a slot must not use up the window of the others.
         while self.flights.len() - self.waiting < self.flights_max
-            && self.flights.len() < IN_FLIGHT_MAX
             && output.now >= self.paused_until
             && output.has_room()
-            && let Some(mut read) = self.unsent.pop_front()
+            && let Some(mut read) = self.take_next()
         {
             let (length, limit) = (read.batch.items.len(), output.limit);
             if length <= limit && !read.batch.is_partly_abandoned() {
@@ -100,6 +100,12 @@ impl Queries {
                 read.batch.reject(Reason::TooLarge { length, limit });
             }
         }
+    }
+
+    fn take_next(&mut self) -> Option<Read> {
+        let fits = |read: &Read| self.waiting < WAITING_MAX || !read.may_wait();
+        let index = self.unsent.iter().position(fits)?;
+        self.unsent.remove(index)
     }
 
     fn send(&mut self, read: Read, output: &mut Output<'_>) {

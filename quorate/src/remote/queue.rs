@@ -8,7 +8,7 @@ use super::batch::{Batch, Quota, Terms};
 use super::feeds::FeedRequest;
 use super::named::NamedRequest;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use quorate_consensus::Slot;
+use quorate_consensus::{Nanos, Slot};
 use quorate_replica::{Consistency, Failure, Pending, Reason, Responder};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,7 +32,8 @@ pub(super) enum Request {
     Batch(Lane, Batch),
     Named(u64, NamedRequest),
     Feed(u64, FeedRequest),
-    Close,
+    /// The time for which to try to end the sessions, unless their timeout is shorter.
+    Close(Nanos),
 }
 
 /// What a client's callers share with its state.
@@ -103,7 +104,7 @@ impl Queue {
             Request::Batch(_, batch) => batch.reject(Reason::Stopped),
             Request::Named(_, request) => request.refuse(),
             Request::Feed(_, request) => request.refuse(),
-            Request::Close => {}
+            Request::Close(_) => {}
         }
     }
 
@@ -125,7 +126,7 @@ impl Queue {
     }
 
     /// Takes no more requests. Resolves when no command is outstanding.
-    pub(super) fn close(&self) -> Pending<()> {
+    pub(super) fn close(&self, patience: Nanos) -> Pending<()> {
         let mut inner = self.inner.lock();
         if let Some(result) = &inner.closed {
             return Pending::known(result.clone());
@@ -133,7 +134,7 @@ impl Queue {
         let (responder, pending) = Responder::of_value();
         inner.closers.push(responder);
         if !std::mem::replace(&mut inner.is_closing, true) {
-            enqueue(inner, Request::Close);
+            enqueue(inner, Request::Close(patience));
         }
         pending
     }
@@ -167,7 +168,7 @@ impl Inner {
                     return batch.can_take(terms, content).then_some(batch);
                 }
                 Request::Batch(..) | Request::Feed(..) => {}
-                Request::Named(..) | Request::Close => return None,
+                Request::Named(..) | Request::Close(_) => return None,
             }
         }
         None

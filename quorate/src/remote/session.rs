@@ -83,8 +83,8 @@ impl Session {
         self.id
     }
 
-    /// A slot by which the session was open, and before its first command. Subscribe
-    /// [after](crate::Position::after) it to get all events that its commands cause.
+    /// A slot shortly before the session was opened. Subscribe [after](crate::Position::after) it
+    /// to get all events that its opening and its commands cause.
     #[must_use]
     pub fn slot(&self) -> Slot {
         self.slot

@@ -21,7 +21,7 @@ use super::wire::{
 use bytes::BytesMut;
 use quorate_consensus::flow::RetryTimeout;
 use quorate_consensus::{Nanos, NodeId};
-use quorate_replica::{Failure, Reason};
+use quorate_replica::{Failure, Position, Reason};
 use std::sync::Arc;
 
 /// How often we check deadlines while requests are outstanding.
@@ -171,10 +171,10 @@ impl ClientState {
             }
             Request::Named(key, request) => self.named.on_request(key, request, now),
             Request::Feed(key, request) => self.feeds.on_request(key, request, now),
-            Request::Close => {
+            Request::Close(patience) => {
                 self.is_closing = true;
                 self.unnamed.pipeline.failure = None;
-                self.named.close_all(now);
+                self.named.close_all(patience, now);
                 self.feeds.end_where(|_| Some(Reason::Stopped));
             }
         }
@@ -437,7 +437,7 @@ impl ClientState {
                     self.on_outcome(id, outcome, stamp_ms, now)
                 }
                 Ok(Some(ReplicaMessage::Events { id, page })) => {
-                    self.queue.on_slot(page.last().slot());
+                    self.queue.on_slot(page.end(Position::START).slot());
                     self.feeds.on_events(id, page);
                     None
                 }

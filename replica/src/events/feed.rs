@@ -1,7 +1,7 @@
 //! [`Feed`], the subscriber's end of a topic.
 
 use super::encoding::{last_place, take_record};
-use super::position::Position;
+use super::position::{Place, Position};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::{block_on, refuse_runtime};
 use crate::state::guard;
@@ -22,7 +22,8 @@ pub struct Event {
     pub payload: Bytes,
 }
 
-/// One or more consecutive events of a topic, still encoded.
+/// Consecutive events of a topic, still encoded. A page without any says that the topic has none
+/// up to its position.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EventPage {
     pub(super) runs: VecDeque<Bytes>,
@@ -30,10 +31,14 @@ pub struct EventPage {
 }
 
 impl EventPage {
-    /// The position of the last event.
+    pub(super) fn empty(last: Position) -> Self {
+        Self { runs: VecDeque::new(), last }
+    }
+
+    /// Where a subscriber at `before` is once it has taken the whole page.
     #[must_use]
-    pub fn last(&self) -> Position {
-        self.last
+    pub fn end(&self, before: Position) -> Position {
+        Position { place: self.last.place.max(before.place), era: self.last.era }
     }
 
     /// The size of the encoded events.
@@ -42,16 +47,24 @@ impl EventPage {
         self.runs.iter().map(Bytes::len).sum()
     }
 
-    /// Appends the era and the records.
+    /// Appends the era, and the records or else the place.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.last.era);
         self.runs.iter().for_each(|records| out.put_slice(records));
+        if self.runs.is_empty() {
+            self.last.place.put(out);
+        }
     }
 
     /// The inverse of [`EventPage::encode`].
     #[must_use]
     pub fn decode(mut bytes: Bytes) -> Option<Self> {
         let era = bytes.try_get_u64_le().ok()?;
+        let mut rest = &bytes[..];
+        let place = Place::take(&mut rest)?;
+        if rest.is_empty() {
+            return Some(Self::empty(Position { place, era }));
+        }
         let last = Position { place: last_place(&bytes)?, era };
         Some(Self { runs: [bytes].into(), last })
     }
@@ -94,8 +107,11 @@ impl Feed {
         Self { source: Box::new(source), page: None, position: after }
     }
 
-    /// The position of the last event that this feed has returned, or else the one that it started
-    /// after.
+    /// The position to resume after: that of the last event that this feed has returned, or a later
+    /// one with no event in between.
+    ///
+    /// Store this rather than a [`Position::after`], which cannot notice a restore. The feed adds
+    /// what that takes when you wait for an event, as soon as it has reached a replica.
     #[must_use]
     pub fn position(&self) -> Position {
         self.position
@@ -119,7 +135,11 @@ impl Feed {
                 self.position = event.position;
                 return Poll::Ready(Ok(event));
             }
-            self.page = Some(ready!(self.source.poll_page(context))?);
+            let page = ready!(self.source.poll_page(context))?;
+            if page.runs.is_empty() {
+                self.position = page.end(self.position);
+            }
+            self.page = Some(page);
         }
     }
 

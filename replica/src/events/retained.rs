@@ -28,6 +28,13 @@ pub(super) struct Page {
     bytes: usize,
 }
 
+impl Page {
+    pub(super) fn last_slot(&self) -> Slot {
+        let last = self.blocks.last().and_then(|block| last_place(pairs(block).last()?.1));
+        last.unwrap_or_default().0
+    }
+}
+
 /// The newest events, and what is needed to tell whether a subscriber has missed older ones.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Retained {
@@ -60,10 +67,17 @@ impl Retained {
     }
 
     pub(super) fn begin_era(&mut self, id: u64) {
-        // The newest event is always retained.
-        let block = self.pages.back().and_then(|page| page.blocks.last());
-        let last = block.and_then(|block| last_place(pairs(block).last()?.1));
-        self.eras.push((id.max(1), last.unwrap_or_default().0));
+        self.eras.push((id.max(1), self.newest_slot()));
+    }
+
+    /// The slot of the newest event, which is always retained.
+    pub(super) fn newest_slot(&self) -> Slot {
+        self.pages.back().map_or(Slot::ZERO, |page| page.last_slot())
+    }
+
+    /// Whether there are so many topics that we may soon forget what was dropped of some.
+    pub(super) fn is_forgetful(&self) -> bool {
+        self.marks.len() >= MARKS_MAX / 4
     }
 
     /// Whether this replica knows the history that `position` is from.

@@ -56,6 +56,9 @@ struct Index {
     /// The topics that have events or waiting subscribers.
     topics: HashMap<Box<[u8]>, Topic>,
     condition: Condition,
+    /// Subscribers of quiet topics move on to this place. Otherwise they would fall behind what a
+    /// replica remembers of their topic, and could not resume.
+    progress: Place,
 }
 
 #[derive(Debug, Default)]
@@ -111,6 +114,7 @@ impl EventStore {
         self.with(|index, woken| {
             index.wake_all(woken);
             index.topics.clear();
+            index.progress = Place::default();
             for block in retained.pages.iter().flat_map(|page| &page.blocks) {
                 index.add_runs(block, woken);
             }
@@ -153,6 +157,11 @@ impl Index {
                 && let Some(page) = self.retained.pop()
             {
                 page.blocks.iter().for_each(|block| self.drop_runs(block));
+                if self.retained.is_forgetful() && page.last_slot() > self.progress.0 {
+                    let slot = page.last_slot().max(self.retained.newest_slot());
+                    self.progress = Position::after(slot).place;
+                    self.wake_all(woken);
+                }
             }
             self.add_runs(&block, woken);
             self.retained.push(block, self.bytes_max);
@@ -214,7 +223,11 @@ impl Index {
             (Condition::CaughtUp, None) => return Err(Reason::ProtocolTooOld),
         };
         self.retained.check(topic, after)?;
-        let Some(Topic { runs, .. }) = self.topics.get(topic) else { return Ok(None) };
+        let lacks_era =
+            after.era == 0 && after != Position::START && self.condition == Condition::CaughtUp;
+        let has_news = lacks_era || self.progress > after.place;
+        let news = has_news.then(|| EventPage::empty(Position { place: self.progress, era }));
+        let Some(Topic { runs, .. }) = self.topics.get(topic) else { return Ok(news) };
 
         let first = runs.partition_point(|(last, _)| *last <= after.place);
         let mut page = EventPage { runs: VecDeque::new(), last: after };
@@ -227,7 +240,7 @@ impl Index {
             page.last = Position { place: *place, era };
             bytes += records.len();
         }
-        Ok((bytes > 0).then_some(page))
+        Ok(if bytes > 0 { Some(page) } else { news })
     }
 }
 
@@ -274,7 +287,7 @@ impl EventSource for LocalSource {
                 read
             });
             if let Some(page) = read.map_err(Failure::Rejected)? {
-                *after = page.last;
+                *after = page.end(*after);
                 return Poll::Ready(Ok(page));
             }
         }

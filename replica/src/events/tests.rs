@@ -1,5 +1,5 @@
 use super::encoding::encode_block;
-use super::feed::Feed;
+use super::feed::{EventPage, Feed};
 use super::position::Position;
 use super::retained::Retained;
 use super::store::{Condition, EventStore, LocalSource};
@@ -109,6 +109,39 @@ fn unverified_replay_serves_nothing() {
     assert_eq!(reader.try_next(), Ok(None));
     store.set_condition(Condition::Verified);
     assert_eq!(drain(&mut reader), ["x"]);
+}
+
+// Rule F2.
+#[test]
+fn quiet_feed_resumes_after_many_topics() {
+    let store = store(100_000);
+    let mut quiet = feed(&store, "quiet", Position::START);
+    for slot in 1..40_000 {
+        emit(&store, slot, &[(&slot.to_string(), "")]);
+        assert_eq!(quiet.try_next(), Ok(None));
+    }
+    emit(&store, 40_000, &[("quiet", "q")]);
+    assert_eq!(drain(&mut feed(&store, "quiet", quiet.position())), ["q"]);
+}
+
+#[test]
+fn empty_page_round_trips() {
+    let (page, mut bytes) = (EventPage::empty(Position::after(Slot(5))), BytesMut::new());
+    page.encode(&mut bytes);
+    assert_eq!(EventPage::decode(bytes.freeze()), Some(page));
+}
+
+// Rule F3.
+#[test]
+fn quiet_feed_notices_a_restore() {
+    let (old, new) = (store(1 << 20), store(1 << 20));
+    let mut quiet = feed(&old, "a", Position::after(Slot(100)));
+    assert_eq!(quiet.try_next(), Ok(None));
+
+    new.begin_era(8);
+    emit(&new, 50, &[("a", "would be skipped")]);
+    let error = feed(&new, "a", quiet.position()).try_next().unwrap_err();
+    assert!(matches!(error, Failure::Rejected(Reason::EventsUndone { .. })), "{error}");
 }
 
 // Rule F4.

@@ -120,7 +120,8 @@ impl Context {
     /// session ends, and [`session_ended`](crate::StateMachine::session_ended) is called.
     ///
     /// It takes effect at the end of the slot, before any session expires. Such sessions share
-    /// their names and their limit with those of clients, but they survive a restore.
+    /// their names and their limit with those of clients, but they survive a restore. The call has
+    /// no effect while a client's session has the name.
     ///
     /// # Panics
     /// Same as [`Context::emit`].
@@ -131,7 +132,8 @@ impl Context {
     }
 
     /// Ends the session `name` at the end of the slot, if there is one. If it has sent the current
-    /// command, none of its later commands is applied.
+    /// command, none of its later commands is applied. A client's session can only be ended from
+    /// its [`session_opened`](crate::StateMachine::session_opened) on.
     ///
     /// # Panics
     /// Same as [`Context::emit`].

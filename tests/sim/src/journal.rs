@@ -5,6 +5,7 @@
 //! checked against the journal's events.
 
 use crate::coverage::{Coverage, Scenario};
+use crate::effects::NAMES;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Ballot;
 use quorate_consensus::batch::put_item;
@@ -14,6 +15,8 @@ use std::collections::BTreeMap;
 
 /// A longer step of replicated time is an outage (rule S21).
 const OUTAGE_MS: u64 = 1_000;
+/// An outage restarts a session that has been silent for up to its time to live plus this.
+const RECONNECT_MS: u64 = 3_000;
 /// The most that an event adds to its topic and payload in a replica's store.
 const EVENT_OVERHEAD_BYTES: usize = 128;
 
@@ -47,11 +50,13 @@ struct OpenSession {
     info: SessionInfo,
     slot: u64,
     has_client: bool,
-    /// Whether the state machine has set its time to live.
+    /// Whether the state machine has asked for it in the slot that opened it.
     is_kept: bool,
     ttl_ms: u64,
     /// The most time that may count against it. Renewals are invisible here, and only lower that.
     silent_ms: u64,
+    /// The same, including outages.
+    unheard_ms: u64,
     applied: usize,
     /// Whether one of its own commands has ended it.
     is_revoked: bool,
@@ -169,9 +174,10 @@ impl Journal {
         for session in self.open.values_mut() {
             // A step counts for two intervals of the leader's timestamps at most.
             session.silent_ms += step_ms.min((session.ttl_ms / 4).clamp(10, 500));
-            if step_ms > OUTAGE_MS {
+            if step_ms > OUTAGE_MS && session.unheard_ms <= session.ttl_ms + RECONNECT_MS {
                 session.silent_ms = 0;
             }
+            session.unheard_ms += step_ms;
             if step_ms > session.ttl_ms && session.has_client {
                 session.has_seen_outage = true;
                 self.coverage.inject(Scenario::OutageDuringSession);
@@ -197,7 +203,7 @@ impl Journal {
                 open.applied
             ));
         }
-        (open.applied, open.silent_ms) = (before + 1, 0);
+        (open.applied, open.silent_ms, open.unheard_ms) = (before + 1, 0, 0);
         if std::mem::take(&mut open.has_seen_outage) {
             self.coverage.observe(Scenario::OutageDuringSession);
         }
@@ -213,13 +219,18 @@ impl Journal {
             SessionRequest::Keep { name, ttl } if name == info.name() => Some(ttl.as_millis()),
             _ => None,
         });
+        let mut ttl_ms = kept_ms.map_or(self.expected.ttl_ms, saturate);
+        if NAMES.contains(&info.name()) {
+            ttl_ms = ttl_ms.min(self.expected.ttl_ms);
+        }
         let session = OpenSession {
             info: info.clone(),
             slot,
             has_client: kept_ms.is_none(),
             is_kept: kept_ms.is_some(),
-            ttl_ms: kept_ms.map_or(self.expected.ttl_ms, saturate),
+            ttl_ms,
             silent_ms: 0,
+            unheard_ms: 0,
             applied: 0,
             is_revoked: false,
             has_seen_outage: false,
@@ -264,13 +275,14 @@ impl Journal {
                 self.coverage.inject(Scenario::KeptSession);
                 // After the commands, a session may have expired without its callback so far.
                 let is_late = matches!(call.method, Method::Opened(_) | Method::Ended(..));
-                let Some(session) = self.open.get_mut(name) else { return };
+                let session = self.open.get_mut(name).filter(|session| !session.has_client);
+                let Some(session) = session else { return };
                 let ttl_ms = saturate(ttl.as_millis());
-                session.is_kept = true;
-                if is_late && session.slot < slot {
+                // It may also be a client's session, on which the request has no effect.
+                if is_late && session.slot < slot || NAMES.contains(&name.as_str()) {
                     session.ttl_ms = session.ttl_ms.min(ttl_ms);
                 } else {
-                    (session.ttl_ms, session.silent_ms) = (ttl_ms, 0);
+                    (session.ttl_ms, session.silent_ms, session.unheard_ms) = (ttl_ms, 0, 0);
                 }
             }
             SessionRequest::End { name } => {

@@ -101,6 +101,53 @@ fn slow_cluster_still_expires() {
     assert_eq!(expiry_ms(&mut opened(), 700), 4 * 800);
 }
 
+// Rule S21.
+#[test]
+fn endless_slow_commits_still_expire() {
+    let mut table = opened();
+    for step in 1..=30 {
+        table.advance(START_MS + step * 1_200);
+        table.expire_named();
+    }
+    assert_eq!(table.ended(7), Some(Ended::Expired));
+}
+
+// Rule S21.
+#[test]
+fn rare_elections_keep_no_session_alive() {
+    let mut table = opened();
+    table.hold(Slot(8), "long", 60_000);
+    for step in 1..=400u64 {
+        table.advance(START_MS + step * 200);
+        if step.is_multiple_of(100) {
+            table.end_epoch();
+        }
+        table.expire_named();
+    }
+    assert!(table.named("long").is_none());
+}
+
+// Rule S22.
+#[test]
+fn keeping_leaves_a_clients_ttl_alone() {
+    let mut table = opened();
+    table.hold(Slot(8), "a", 10);
+    assert_eq!(expiry_ms(&mut table, 0), TTL_MS);
+}
+
+// Rule S22.
+#[test]
+fn ending_spares_an_unannounced_successor() {
+    let mut table = opened();
+    open(&mut table, 9, 6);
+    assert!(matches!(table.next_change(), Some(SessionChange::Ended(..))));
+    table.revoke("a");
+    assert!(matches!(table.next_change(), Some(SessionChange::Opened(_))));
+    assert_eq!(table.ended(9), None);
+    table.revoke("a");
+    assert_eq!(table.ended(9), Some(Ended::Revoked));
+}
+
 // Rule S22.
 #[test]
 fn held_session_takes_no_commands() {

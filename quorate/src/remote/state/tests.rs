@@ -390,6 +390,18 @@ fn named_session_leaves_a_silent_replica_in_time() {
     assert_eq!(tested.at(2_000).try_send(), Err(Disconnect::Next(Reason::TimedOut)));
 }
 
+#[test]
+fn waiting_queries_hold_up_no_others() {
+    let mut tested = Tested::opened();
+    let at_least = |slot| tested.client.query(b"later", Consistency::AtLeast(Slot(slot)));
+    let _waiting: Vec<_> = (100..2_000).map(at_least).collect();
+    tested.send();
+    let reply = tested.client.query(b"now", Consistency::Linearizable);
+    assert_eq!(tested.send().len(), 1);
+    tested.answer(applied(&["answer"]));
+    assert_eq!(reply.wait().unwrap(), "answer");
+}
+
 // Rule S21.
 #[test]
 fn lagging_replica_ends_no_session() {
