@@ -225,6 +225,10 @@ impl DurableStateMachine for Census {
         self.store(&[&[self.open], position].concat())
     }
 
+    fn syncer(&self) -> Option<quorate::durable::Syncer> {
+        None
+    }
+
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
         Ok(Box::new(Frozen(std::fs::read(&self.file)?)))
     }
