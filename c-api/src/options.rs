@@ -128,7 +128,9 @@ pub(crate) unsafe fn set_option<T>(
 ) -> Code {
     entry(|| {
         // SAFETY: the caller has the same obligation.
-        let (name, value) = unsafe { (string(name, "name")?, string(value, "value")?) };
+        let name = unsafe { string(name, "name") }?;
+        // SAFETY: as for `name`.
+        let value = unsafe { string(value, "value") }?;
         let outcome = set(required(options, "options")?, name, value);
         outcome.map_err(|error| Error::invalid(format!("cannot set the option `{name}`: {error}")))
     })
