@@ -181,13 +181,15 @@ impl Names {
         self.changes.push_back(SessionChange::Ended(named.info, why));
     }
 
-    /// Gives the session its time to live from now on.
+    /// Gives the session its time to live from now on. It keeps any time to reconnect, because this
+    /// renewal may be one that its client sent before the outage.
     pub(super) fn renew(&mut self, number: u64, named: &mut Named) {
-        self.set_deadline(number, named, self.clock_ms.saturating_add(named.ttl_ms));
+        self.prolong(number, named, named.ttl_ms);
     }
 
-    fn set_deadline(&mut self, number: u64, named: &mut Named, deadline_ms: u64) {
-        if deadline_ms != named.deadline_ms {
+    fn prolong(&mut self, number: u64, named: &mut Named, least_ms: u64) {
+        let deadline_ms = self.clock_ms.saturating_add(least_ms);
+        if deadline_ms > named.deadline_ms {
             self.by_deadline.remove(&(named.deadline_ms, number));
             self.by_deadline.insert((deadline_ms, number));
             named.deadline_ms = deadline_ms;
@@ -272,6 +274,9 @@ impl SessionTable {
             // A client paces its renewals by the time to live that it has chosen.
             let Some(named) = session.named.as_mut().filter(|it| it.is_held) else { return };
             session.last_used_ms = self.now_ms;
+            if named.ttl_ms == ttl_ms {
+                return self.names.renew(number, named);
+            }
             self.names.remove(number, named);
             named.ttl_ms = ttl_ms;
             named.deadline_ms = self.names.clock_ms.saturating_add(ttl_ms);
@@ -337,9 +342,7 @@ impl SessionTable {
             if let Some(named) = &mut session.named
                 && silent_ms <= named.ttl_ms.saturating_add(RECONNECT_MS)
             {
-                let least_ms =
-                    self.names.clock_ms + named.ttl_ms.min(RESTART_MS_MAX) + RECONNECT_MS;
-                self.names.set_deadline(*number, named, named.deadline_ms.max(least_ms));
+                self.names.prolong(*number, named, named.ttl_ms.min(RESTART_MS_MAX) + RECONNECT_MS);
             }
         }
     }

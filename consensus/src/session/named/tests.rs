@@ -114,6 +114,15 @@ fn endless_slow_commits_still_expire() {
 
 // Rule S21.
 #[test]
+fn old_renewal_keeps_the_time_to_reconnect() {
+    let mut table = opened();
+    table.end_epoch();
+    table.control(Slot(9), SessionCommand::Renew { session: 7, acknowledged_below: 1 });
+    assert_eq!(expiry_ms(&mut table, 0), RECONNECT_MS + TTL_MS);
+}
+
+// Rule S21.
+#[test]
 fn rare_elections_keep_no_session_alive() {
     let mut table = opened();
     table.hold(Slot(8), "long", 60_000);
