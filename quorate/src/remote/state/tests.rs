@@ -405,7 +405,7 @@ fn waiting_queries_hold_up_no_others() {
 // Rule S21.
 #[test]
 fn lagging_replica_ends_no_session() {
-    let mut tested = Tested::new();
+    let mut tested = Tested::opened();
     let session = tested.session();
     tested.lose_connection();
     assert_eq!(tested.send().len(), 1);
