@@ -102,8 +102,8 @@ impl Leases {
         self.deadlines.insert(&lease);
     }
 
-    /// Checks up to `count_max` deadlines that have passed, and returns the leases that have expired
-    /// without a session.
+    /// Checks up to `count_max` deadlines that have passed, and returns the leases that have
+    /// expired without a session.
     pub(crate) fn advance(&mut self, time_ms: u64, count_max: usize) -> Vec<i64> {
         self.deadlines.advance(time_ms, !self.by_id.is_empty());
         let mut ended = Vec::new();

@@ -1,5 +1,7 @@
 //! An order-matching service: its replicas, gateways and drop copy. See README.md.
 
+#![forbid(unsafe_code)]
+
 mod book;
 mod drop_copy;
 mod gateway;
