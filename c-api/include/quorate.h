@@ -216,7 +216,7 @@ typedef struct {
     // Higher than that of every earlier session, even after a restore, so it can serve as a
     // fencing token.
     uint64_t id;
-    // The name that the client has chosen. Any client can choose any name.
+    // The name that the client has chosen. Base permissions on `principal` instead.
     const char *name;
     // Who has opened the session, according to its verified TLS certificate: the common name, or
     // else the first DNS name or URI. NULL if the client had no certificate.
@@ -494,7 +494,8 @@ quorate_code quorate_emit(const quorate_context *context,
 
 // Opens or renews a session on behalf of a client that does not use Quorate's protocol. This gives
 // you a lease that outages don't expire: unless you call this again within `ttl_ms`, the session
-// ends. It takes effect at the end of the slot. Call it where you may call quorate_emit().
+// ends. It takes effect at the end of the slot. Call it where you may call quorate_emit(). Choose
+// a name that no client uses, because all sessions share their names.
 quorate_code quorate_keep_session(const quorate_context *context,
                                   const char *name,
                                   uint64_t ttl_ms);
@@ -516,7 +517,7 @@ int quorate_fail(const char *message);
 // events from now on, wait for quorate_barrier(), and pass quorate_position_after() with its slot.
 //
 // A client's feed fails if it reaches no replica within the queue's timeout. From then on it waits
-// through outages of any length.
+// through outages of any length. The topic can have up to 1,024 bytes.
 quorate_code quorate_subscribe(const quorate_queue *queue,
                                const char *topic,
                                quorate_position after,
@@ -537,8 +538,8 @@ quorate_code quorate_feed_poll(quorate_feed *feed,
 // error may be waiting. quorate_feed_poll() resets it.
 quorate_code quorate_feed_fd(const quorate_feed *feed, int *fd);
 
-// Stores the position of the last event that the feed has returned, or else the one that it
-// started after.
+// Stores the position to resume after: that of the last event that the feed has returned, or a
+// later one with no event in between.
 quorate_code quorate_feed_position(const quorate_feed *feed, quorate_position *position);
 
 // Stores the position after which a new feed can go on, once this one has failed. After
@@ -975,9 +976,9 @@ quorate_code quorate_backup(const quorate_queue *queue, const char *path, uint64
 quorate_code quorate_next_event(const quorate_queue *queue, uint64_t user_data);
 
 // Opens a session through the queue's client, and ends any earlier one with this `name`, in
-// whichever process. The name has 1 to 256 bytes. This stores the handle in `session` at once, and
-// you must free it whatever the outcome. Use it once the request has completed successfully.
-// `value` is the session's ID.
+// whichever process. It fails if that one has another principal. The name has 1 to 256 bytes. This
+// stores the handle in `session` at once, and you must free it whatever the outcome. Use it once
+// the request has completed successfully. `value` is the session's ID.
 //
 // The client renews the session in the background. If your process dies, freezes or loses its
 // network for `ttl_ms`, which must be at least 50, the session ends. Elections and outages of the
@@ -1013,8 +1014,8 @@ quorate_code quorate_session_propose(const quorate_queue *queue,
                                      size_t size,
                                      uint64_t user_data);
 
-// Returns 1 if quorate_session_propose() would not block now. If it returns 0, wait with
-// quorate_session_await_room().
+// Returns 1 if quorate_session_propose() would not block now, even if it would fail. If it returns
+// 0, wait with quorate_session_await_room().
 int quorate_session_has_room(const quorate_session *session);
 
 // Completes when quorate_session_propose() would not block.

@@ -34,6 +34,12 @@ inline void check(quorate_code code) {
     if (code != QUORATE_OK) throw Error(code, quorate_last_error());
 }
 
+// C would end the text at a NUL, so that two different names could become the same.
+inline const char *c_string(const std::string &text) {
+    if (text.find('\0') != text.npos) throw Error(QUORATE_INVALID, "the text contains a NUL byte");
+    return text.c_str();
+}
+
 // Returns a completion's reply, which is valid until the next poll, or throws its error.
 inline std::string_view reply(const quorate_completion &completion) {
     if (completion.code != QUORATE_OK) throw Error(completion.code, completion.error);
@@ -53,18 +59,18 @@ inline std::string read(quorate_reader *input, size_t size) {
 }
 
 // See quorate_emit(). Like the next two, this throws in `query`, and for a string that is not
-// UTF-8. So check any text from a command before you make it a topic or a name.
+// UTF-8 or has a NUL. So check any text from a command before you make it a topic or a name.
 inline void emit_event(const Context &context, const std::string &topic, std::string_view payload) {
-    check(quorate_emit(&context, topic.c_str(), payload.data(), payload.size()));
+    check(quorate_emit(&context, c_string(topic), payload.data(), payload.size()));
 }
 
 inline void keep_session(const Context &context, const std::string &name,
                          std::chrono::milliseconds ttl) {
-    check(quorate_keep_session(&context, name.c_str(), ttl.count() < 0 ? 0 : ttl.count()));
+    check(quorate_keep_session(&context, c_string(name), ttl.count() < 0 ? 0 : ttl.count()));
 }
 
 inline void end_session(const Context &context, const std::string &name) {
-    check(quorate_end_session(&context, name.c_str()));
+    check(quorate_end_session(&context, c_string(name)));
 }
 
 // The session that has sent the command, or nullptr.
@@ -82,7 +88,7 @@ inline std::string format_position(Position position) {
 
 inline Position parse_position(const std::string &text) {
     Position position;
-    check(quorate_position_parse(text.c_str(), &position));
+    check(quorate_position_parse(c_string(text), &position));
     return position;
 }
 
@@ -435,7 +441,7 @@ private:
     void open(const quorate_queue *queue, const std::string &name, std::chrono::milliseconds ttl,
               uint64_t user_data) {
         uint64_t ttl_ms = ttl.count() < 0 ? 0 : ttl.count();
-        create(quorate_session_open, queue, name.c_str(), ttl_ms, user_data);
+        create(quorate_session_open, queue, c_string(name), ttl_ms, user_data);
     }
 };
 
@@ -449,7 +455,7 @@ public:
 
     // `Position{}` is before the first event.
     Feed(const quorate_queue *queue, const std::string &topic, Position after) {
-        create(quorate_subscribe, queue, topic.c_str(), after);
+        create(quorate_subscribe, queue, c_string(topic), after);
     }
 
     // Returns the next event, if there is one within `timeout_ms`. See quorate_feed_poll().

@@ -42,7 +42,7 @@ pub struct SessionInfo {
     /// Higher than that of every earlier session, even after a restore, so it can serve as a
     /// fencing token.
     pub id: u64,
-    /// The name that the client has chosen. Any client can choose any name.
+    /// The name that the client has chosen. Base permissions on `principal` instead.
     pub name: *const c_char,
     /// Who has opened the session, according to its verified TLS certificate: the common name, or
     /// else the first DNS name or URI. NULL if the client had no certificate.
@@ -165,7 +165,8 @@ pub unsafe extern "C" fn quorate_emit(
 
 /// Opens or renews a session on behalf of a client that does not use Quorate's protocol. This gives
 /// you a lease that outages don't expire: unless you call this again within `ttl_ms`, the session
-/// ends. It takes effect at the end of the slot. Call it where you may call quorate_emit().
+/// ends. It takes effect at the end of the slot. Call it where you may call quorate_emit(). Choose
+/// a name that no client uses, because all sessions share their names.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_keep_session(
     context: Option<&Context>,

@@ -5,6 +5,7 @@ use crate::error::{Code, Error, Result, entry, free, reject_in_callback};
 use crate::position::Position;
 use crate::queue::Queue;
 use crate::signal::Signal;
+use quorate::client::TOPIC_BYTES_MAX;
 use quorate::{Bytes, Failure, Reason};
 use std::ffi::{c_char, c_int, c_void};
 use std::mem::MaybeUninit;
@@ -80,7 +81,7 @@ impl Feed {
 /// events from now on, wait for quorate_barrier(), and pass quorate_position_after() with its slot.
 ///
 /// A client's feed fails if it reaches no replica within the queue's timeout. From then on it waits
-/// through outages of any length.
+/// through outages of any length. The topic can have up to 1,024 bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_subscribe(
     queue: Option<&Queue>,
@@ -94,6 +95,9 @@ pub unsafe extern "C" fn quorate_subscribe(
         reject_in_callback()?;
         // SAFETY: the caller passes a string or NULL.
         let topic = unsafe { string(topic, "topic") }?;
+        if topic.len() > TOPIC_BYTES_MAX {
+            return Err(Error::invalid(format!("the topic has more than {TOPIC_BYTES_MAX} bytes")));
+        }
         let endpoint = queue.default_endpoint.with_timeout(queue.timeout());
         let inner = endpoint.subscribe_to(topic, after.to_rust());
 
@@ -143,8 +147,8 @@ pub extern "C" fn quorate_feed_fd(
     })
 }
 
-/// Stores the position of the last event that the feed has returned, or else the one that it
-/// started after.
+/// Stores the position to resume after: that of the last event that the feed has returned, or a
+/// later one with no event in between.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_feed_position(
     feed: Option<&Feed>,

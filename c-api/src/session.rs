@@ -5,6 +5,7 @@ use crate::context::Ended;
 use crate::error::{Code, Error, Result, entry, free, reject_in_callback};
 use crate::queue::{Queue, Request};
 use crate::requests::{submit_to_any, with_value};
+use quorate::{Failure, Reason};
 use std::ffi::{c_char, c_int, c_void};
 use std::mem::MaybeUninit;
 use std::pin::pin;
@@ -45,9 +46,9 @@ fn submit(
 }
 
 /// Opens a session through the queue's client, and ends any earlier one with this `name`, in
-/// whichever process. The name has 1 to 256 bytes. This stores the handle in `session` at once, and
-/// you must free it whatever the outcome. Use it once the request has completed successfully.
-/// `value` is the session's ID.
+/// whichever process. It fails if that one has another principal. The name has 1 to 256 bytes. This
+/// stores the handle in `session` at once, and you must free it whatever the outcome. Use it once
+/// the request has completed successfully. `value` is the session's ID.
 ///
 /// The client renews the session in the background. If your process dies, freezes or loses its
 /// network for `ttl_ms`, which must be at least 50, the session ends. Elections and outages of the
@@ -71,7 +72,10 @@ pub unsafe extern "C" fn quorate_session_open(
             let open = async move {
                 let session = opening.await?;
                 let id = session.id();
-                opened.set(Some(session)).map(|()| id).map_err(|_| not_open())
+                // By now it has ended any earlier session of its name, so this is no rejection.
+                let why = "a command was proposed before it was open, so it was closed again";
+                let early = |_| Error::from(Failure::Unknown(Reason::InvalidSession(why.into())));
+                opened.set(Some(session)).map(|()| id).map_err(early)
             };
             with_value(open, |id| id)
         })?;
@@ -134,8 +138,8 @@ pub unsafe extern "C" fn quorate_session_propose(
     })
 }
 
-/// Returns 1 if quorate_session_propose() would not block now. If it returns 0, wait with
-/// quorate_session_await_room().
+/// Returns 1 if quorate_session_propose() would not block now, even if it would fail. If it returns
+/// 0, wait with quorate_session_await_room().
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_session_has_room(session: Option<&Session>) -> c_int {
     let Ok(session) = opened(session) else { return 1 };

@@ -5,7 +5,7 @@
 
 #include <quorate.hpp>
 
-using namespace std::chrono_literals;
+using namespace std::literals;
 
 // Reports all calls as events. Its "disk" is a string, which outlives the replica.
 struct Reporter : quorate::OnDisk {
@@ -70,6 +70,17 @@ static void a_query_cannot_emit(quorate::Queue &queue) {
     assert(std::string(done.error).find("only works in `apply`") != std::string::npos);
 }
 
+static void bad_topics_are_refused(const quorate::Queue &queue) {
+    for (auto topic : {"calls\0more"s, std::string(1025, 't')}) {
+        try {
+            quorate::Feed feed(queue, topic, quorate_position_after(0));
+            assert(false);
+        } catch (const quorate::Error &error) {
+            assert(error.code == QUORATE_INVALID);
+        }
+    }
+}
+
 int main() {
     quorate::Options options(1);
     options.add_member(1, "127.0.0.1:0").set("directory", "log").set("request_timeout", "60s");
@@ -81,6 +92,7 @@ int main() {
         quorate::check(quorate_init(queue, 0));
         quorate::reply(queue.wait());
         a_query_cannot_emit(queue);
+        bad_topics_are_refused(queue);
         stored = a_session_is_reported(replica);
     }
 

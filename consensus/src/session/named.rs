@@ -9,8 +9,8 @@
 //! leader therefore commits a timestamp several times per time to live, and a longer step between
 //! two timestamps does not count in full. A slow cluster still ends a dead client's session, only
 //! later. After an election or a real outage clients also have to find a replica again, so every
-//! session then starts over. A long step only does that for the sessions that were alive when it
-//! began, or else a cluster whose every commit is that slow would never end one.
+//! session then starts over. A long gap only extends sessions that were not overdue when it began.
+//! Otherwise no session would ever expire in a cluster whose commits all take that long.
 
 use super::{Session, SessionTable};
 use crate::Slot;
@@ -297,7 +297,8 @@ impl SessionTable {
     /// Ends the session `name`, if there is one (rule S22).
     pub fn revoke(&mut self, name: &str) {
         let Some((number, named)) = self.named(name) else { return };
-        // Until the state machine has heard of a client's session, it means the previous one.
+        // If `session_opened` has not run for a client's session yet, the state machine is revoking
+        // its predecessor of the same name.
         let is_new =
             |it: &SessionChange| matches!(it, SessionChange::Opened(it) if *it == named.info);
         if named.is_held || !self.names.changes.iter().any(is_new) {

@@ -203,7 +203,8 @@ impl Client {
     }
 
     /// Opens a [`Session`] that the state machine can see, and ends any earlier one with this
-    /// `name`, in whichever process.
+    /// `name`, in whichever process. It fails if that one has another
+    /// [principal](crate::session::SessionInfo::principal).
     ///
     /// The client renews the session in the background. If your process dies, freezes or loses its
     /// network for `ttl`, the session ends. The name can have up to 256 bytes, and `ttl` must be at

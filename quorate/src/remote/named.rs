@@ -1,7 +1,7 @@
 //! The client's side of named sessions: opening, renewing and closing them (rules S19 to S21).
 
 use super::batch::{Batch, Terms};
-use super::pipeline::{Finding, Output, Pipeline, RETRY_AFTER};
+use super::pipeline::{OutcomeEffect, Output, Pipeline, RETRY_AFTER};
 use super::wire::{ClientMessage, Outcome};
 use bytes::Buf;
 use quorate_consensus::batch::SessionCommand;
@@ -51,7 +51,7 @@ impl NamedRequest {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// A renewal of the session that does not exist yet gets us a recent slot. See
+    /// We send a renewal for the unopened session, only to learn a recent slot. See
     /// [`quorate_consensus::batch::OpenNamed::after`].
     Probing,
     Opening(Slot),
@@ -75,7 +75,7 @@ struct NamedSession {
     /// A slot by which it was open.
     opened_at: Slot,
     pipeline: Pipeline,
-    /// The commands about the session that are in flight, by message ID.
+    /// The message IDs of the control commands (probe, open, renew, close) in flight.
     controls: Vec<u64>,
     /// When to send the next of them.
     control_at: Nanos,
@@ -118,7 +118,7 @@ impl NamedSessions {
     }
 
     /// The shortest interval at which a session has to be renewed.
-    pub(super) fn patience(&self) -> Option<Nanos> {
+    pub(super) fn shortest_renewal_interval(&self) -> Option<Nanos> {
         let alive = self.sessions.values().filter(|session| session.is_renewed());
         alive.map(|session| Nanos(session.ttl.0 / RENEWALS_PER_TTL)).min()
     }
@@ -174,11 +174,11 @@ impl NamedSessions {
     }
 
     /// Closes all sessions, once their commands have their outcomes.
-    pub(super) fn close_all(&mut self, patience: Nanos, now: Nanos) {
+    pub(super) fn close_all(&mut self, timeout_max: Nanos, now: Nanos) {
         self.failure = None;
         for session in self.sessions.values_mut() {
             if session.closers.is_empty() {
-                session.terms.timeout = session.terms.timeout.min(patience);
+                session.terms.timeout = session.terms.timeout.min(timeout_max);
             }
             session.begin_closing(now);
             session.settle(now);
@@ -208,19 +208,19 @@ impl NamedSessions {
     /// Handles the outcome of message `id`. Returns the reason if the replica has refused it.
     pub(super) fn on_outcome(&mut self, id: u64, outcome: Outcome, now: Nanos) -> Option<Reason> {
         let session = self.sessions.get_mut(&self.flights.remove(&id)?)?;
-        let finding = match session.controls.iter().position(|control| *control == id) {
+        let effect = match session.controls.iter().position(|control| *control == id) {
             Some(index) => {
                 session.controls.swap_remove(index);
                 session.on_control_outcome(outcome, now)
             }
             None => session.pipeline.on_outcome(id, outcome, now),
         };
-        if let Finding::Closed(why) = finding {
+        if let OutcomeEffect::Closed(why) = effect {
             // The table only forgets a session long after it has ended.
             session.end(why.unwrap_or(Ended::Expired));
         }
         session.settle(now);
-        if let Finding::Refused(reason) = finding { Some(reason) } else { None }
+        if let OutcomeEffect::Refused(reason) = effect { Some(reason) } else { None }
     }
 
     pub(super) fn on_connection_lost(&mut self, now: Nanos) {
@@ -281,7 +281,8 @@ impl NamedSession {
     }
 
     fn renewal_due(&self) -> Nanos {
-        self.pipeline.acknowledgement_due().map_or(self.control_at, |at| at.min(self.control_at))
+        let acknowledgement = self.pipeline.acknowledgement_due().filter(|_| self.is_renewed());
+        acknowledgement.map_or(self.control_at, |at| at.min(self.control_at))
     }
 
     fn on_request(&mut self, request: NamedRequest, now: Nanos) {
@@ -382,7 +383,7 @@ impl NamedSession {
         self.settle(now);
     }
 
-    /// Sends the command about the session that is due, and returns its message ID.
+    /// Sends the next control command if it is due, and returns its message ID.
     fn send_control(&mut self, output: &mut Output<'_>) -> Option<u64> {
         let in_flight_max = if self.is_renewed() { RENEWALS_IN_FLIGHT_MAX } else { 1 };
         if output.now < self.renewal_due() || self.controls.len() >= in_flight_max {
@@ -410,16 +411,16 @@ impl NamedSession {
         Some(id)
     }
 
-    /// Each such outcome reports the session's state. A command that did not have its effect yet is
-    /// sent again.
-    fn on_control_outcome(&mut self, outcome: Outcome, now: Nanos) -> Finding {
+    /// Handles the outcome of a control command. Each reports the session's state, and the command
+    /// is resent if it has not taken effect yet.
+    fn on_control_outcome(&mut self, outcome: Outcome, now: Nanos) -> OutcomeEffect {
         match (self.phase, outcome) {
             (_, Err(failure @ Failure::Rejected(Reason::ProtocolTooOld))) => {
                 self.fail_opening(failure)
             }
             (_, Err(Failure::Rejected(reason) | Failure::Unknown(reason))) => {
                 self.control_at = now + RETRY_AFTER;
-                return Finding::Refused(reason);
+                return OutcomeEffect::Refused(reason);
             }
             (Phase::Probing, Ok((slot, _))) => self.phase = Phase::Opening(slot),
             (Phase::Opening(before), Ok((slot, GroupOutcome::Applied(mut id)))) => {
@@ -429,12 +430,12 @@ impl NamedSession {
                     opener.send(id.map(|id| (id, before)));
                 }
             }
-            (_, Ok((_, GroupOutcome::Ended(why)))) => return Finding::Closed(Some(why)),
+            (_, Ok((_, GroupOutcome::Ended(why)))) => return OutcomeEffect::Closed(Some(why)),
             (Phase::Opening(_), Ok(_)) | (_, Ok((_, GroupOutcome::Applied(_)))) => {}
-            // A replica that is behind has answered when it applied our probe.
+            // A lagging replica took our identical probe for this renewal, so we renew again.
             (_, Ok((slot, _))) if slot <= self.opened_at => self.control_at = now,
-            (_, Ok(_)) => return Finding::Closed(None),
+            (_, Ok(_)) => return OutcomeEffect::Closed(None),
         }
-        Finding::Nothing
+        OutcomeEffect::Nothing
     }
 }

@@ -74,9 +74,9 @@ impl Submission {
     }
 }
 
-/// What a group's outcome means beyond its commands.
+/// What the caller must do about the session or the connection after an outcome.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Finding {
+pub(super) enum OutcomeEffect {
     Nothing,
     /// The replica could not carry it out.
     Refused(Reason),
@@ -88,7 +88,7 @@ pub(super) enum Finding {
 #[derive(Debug)]
 pub(super) struct Pipeline {
     /// Whether a command that fails takes all later ones with it (rule S20).
-    is_unbroken: bool,
+    is_gapless: bool,
     /// Next sequence number.
     next: u64,
     /// The highest sequence number that ended with an unknown outcome. Cleared when a later command
@@ -113,9 +113,9 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
-    pub(super) fn new(is_unbroken: bool) -> Self {
+    pub(super) fn new(is_gapless: bool) -> Self {
         Self {
-            is_unbroken,
+            is_gapless,
             next: 1,
             unsettled: None,
             isolated_below: 0,
@@ -255,23 +255,23 @@ impl Pipeline {
         self.sent += usize::from(index < self.sent);
     }
 
-    /// In an unbroken session, waiting for earlier commands that do complete is waiting for room,
-    /// which does not count toward the default timeout.
+    /// A submission's deadline. In a named session, each reply restarts the default timeout, so
+    /// queueing behind other commands doesn't use it up.
     fn deadline(&self, index: usize) -> Nanos {
         let Batch { deadline, terms, .. } = self.submissions[index].batch;
-        let is_extended = self.is_unbroken && !terms.is_explicit;
+        let is_extended = self.is_gapless && !terms.is_explicit;
         if is_extended { deadline.max(self.replied_at + terms.timeout) } else { deadline }
     }
 
     /// Handles the outcome of message `id`.
-    pub(super) fn on_outcome(&mut self, id: u64, outcome: Outcome, now: Nanos) -> Finding {
-        let Some(numbers) = self.flights.remove(&id) else { return Finding::Nothing };
+    pub(super) fn on_outcome(&mut self, id: u64, outcome: Outcome, now: Nanos) -> OutcomeEffect {
+        let Some(numbers) = self.flights.remove(&id) else { return OutcomeEffect::Nothing };
         match outcome {
             // No copy of this attempt was applied. The replica applies the log in order, so it
             // would have sent us that copy's replies. Earlier attempts are already marked as
             // uncertain.
-            Ok((_, GroupOutcome::NoSession)) => return Finding::Closed(None),
-            Ok((_, GroupOutcome::Ended(why))) => return Finding::Closed(Some(why)),
+            Ok((_, GroupOutcome::NoSession)) => return OutcomeEffect::Closed(None),
+            Ok((_, GroupOutcome::Ended(why))) => return OutcomeEffect::Closed(Some(why)),
             Ok((slot, GroupOutcome::Applied(items))) => {
                 self.unacknowledged_bytes += items.len();
                 self.complete(numbers, count_of(&items), Some((items, slot)), now);
@@ -293,10 +293,10 @@ impl Pipeline {
                 }
                 self.pause = Some(now + RETRY_AFTER);
                 let (Failure::Rejected(reason) | Failure::Unknown(reason)) = failure;
-                return Finding::Refused(reason);
+                return OutcomeEffect::Refused(reason);
             }
         }
-        Finding::Nothing
+        OutcomeEffect::Nothing
     }
 
     /// Completes the first `count` commands of a group, with their `replies` unless those are gone.
@@ -378,7 +378,7 @@ impl Pipeline {
     }
 
     /// Fails a submission. It is *rejected* if it cannot have been executed, and *unknown*
-    /// otherwise. The next group skips its numbers (rule S4), unless the pipeline is unbroken.
+    /// otherwise. The next group skips its numbers (rule S4), unless the pipeline is gapless.
     fn fail(&mut self, index: usize, reason: Reason) {
         let submission = self.remove(index);
         let is_unknown = self.may_take_effect(&submission);
@@ -390,18 +390,18 @@ impl Pipeline {
         let failure = if is_unknown { Failure::Unknown(reason) } else { Failure::Rejected(reason) };
         self.failure.get_or_insert_with(|| failure.clone());
         submission.batch.fail(failure);
-        if self.is_unbroken {
+        if self.is_gapless {
             self.fail_from(index, is_unknown, Ended::Closed);
         }
     }
 
-    /// Fails the submissions from `index` on, because their session has ended. Unless they
-    /// `may_follow` their predecessor, none of them can take effect.
-    pub(super) fn fail_from(&mut self, index: usize, mut may_follow: bool, why: Ended) {
+    /// Fails the submissions from `index` on, because their session has ended. An outcome is
+    /// unknown only if that submission and all before it may still be applied.
+    pub(super) fn fail_from(&mut self, index: usize, mut previous_may_apply: bool, why: Ended) {
         while index < self.submissions.len() {
             let submission = self.remove(index);
-            may_follow &= self.may_take_effect(&submission);
-            let failure = if may_follow { Failure::Unknown } else { Failure::Rejected };
+            previous_may_apply &= self.may_take_effect(&submission);
+            let failure = if previous_may_apply { Failure::Unknown } else { Failure::Rejected };
             let failure = failure(Reason::SessionEnded(why));
             self.failure.get_or_insert_with(|| failure.clone());
             submission.batch.fail(failure);
@@ -414,7 +414,7 @@ impl Pipeline {
         self.fail_where(|_, it| it.is_uncertain.then_some(Reason::SessionClosed));
         self.submissions.iter_mut().for_each(|submission| submission.first = None);
         let (submissions, failure) = (std::mem::take(&mut self.submissions), self.failure.take());
-        *self = Self { submissions, failure, ..Self::new(self.is_unbroken) };
+        *self = Self { submissions, failure, ..Self::new(self.is_gapless) };
     }
 
     /// Fails each submission for which `verdict` returns a reason. It also gets the deadline.

@@ -126,7 +126,7 @@ impl Queue {
     }
 
     /// Takes no more requests. Resolves when no command is outstanding.
-    pub(super) fn close(&self, patience: Nanos) -> Pending<()> {
+    pub(super) fn close(&self, timeout_max: Nanos) -> Pending<()> {
         let mut inner = self.inner.lock();
         if let Some(result) = &inner.closed {
             return Pending::known(result.clone());
@@ -134,7 +134,7 @@ impl Queue {
         let (responder, pending) = Responder::of_value();
         inner.closers.push(responder);
         if !std::mem::replace(&mut inner.is_closing, true) {
-            enqueue(inner, Request::Close(patience));
+            enqueue(inner, Request::Close(timeout_max));
         }
         pending
     }

@@ -171,10 +171,10 @@ impl ClientState {
             }
             Request::Named(key, request) => self.named.on_request(key, request, now),
             Request::Feed(key, request) => self.feeds.on_request(key, request, now),
-            Request::Close(patience) => {
+            Request::Close(timeout_max) => {
                 self.is_closing = true;
                 self.unnamed.pipeline.failure = None;
-                self.named.close_all(patience, now);
+                self.named.close_all(timeout_max, now);
                 self.feeds.end_where(|_| Some(Reason::Stopped));
             }
         }
@@ -241,7 +241,7 @@ impl ClientState {
     /// replica, unless the cluster is too slow for that anyway.
     fn within_ttl(&self, timeout: Nanos) -> Nanos {
         let usual = self.latency + self.latency;
-        self.named.patience().map_or(timeout, |patience| patience.max(usual).min(timeout))
+        self.named.shortest_renewal_interval().map_or(timeout, |it| it.max(usual).min(timeout))
     }
 
     /// Handles the final handshake message, or the error that occurred instead.

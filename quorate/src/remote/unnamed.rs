@@ -1,7 +1,7 @@
 //! [`UnnamedSession`], which carries the commands of [`super::Client::propose`]. The state machine
 //! cannot see it, and the client replaces it whenever it has closed.
 
-use super::pipeline::{Finding, Output, Pipeline, RETRY_AFTER};
+use super::pipeline::{OutcomeEffect, Output, Pipeline, RETRY_AFTER};
 use super::wire::Outcome;
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::SessionCommand;
@@ -91,23 +91,23 @@ impl UnnamedSession {
 
     /// Handles the outcome of message `id`. Returns the reason if the replica has refused it.
     pub(super) fn on_outcome(&mut self, id: u64, outcome: Outcome, now: Nanos) -> Option<Reason> {
-        let finding = match outcome {
+        let effect = match outcome {
             _ if self.phase != Phase::Opening(id) => self.pipeline.on_outcome(id, outcome, now),
             Ok((_, GroupOutcome::Applied(_))) => {
                 (self.phase, self.active_at) = (Phase::Open, now);
-                Finding::Nothing
+                OutcomeEffect::Nothing
             }
-            Ok(_) => Finding::Closed(None),
+            Ok(_) => OutcomeEffect::Closed(None),
             Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
                 self.phase = Phase::Unopened(now + RETRY_AFTER);
-                Finding::Refused(reason)
+                OutcomeEffect::Refused(reason)
             }
         };
-        if let Finding::Closed(_) = finding {
+        if let OutcomeEffect::Closed(_) = effect {
             self.phase = Phase::Closed;
         }
         self.replace_if_closed();
-        if let Finding::Refused(reason) = finding { Some(reason) } else { None }
+        if let OutcomeEffect::Refused(reason) = effect { Some(reason) } else { None }
     }
 
     pub(super) fn on_connection_lost(&mut self) {

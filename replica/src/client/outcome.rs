@@ -208,7 +208,7 @@ pub enum Reason {
     )]
     InsideStateMachine,
     /// The replica stopped.
-    #[error("the replica stopped; restart it, or try another replica")]
+    #[error("the replica stopped or the client was closed; restart it, or try another replica")]
     Stopped,
     /// The session was closed while the request was in flight.
     #[error(
