@@ -7,7 +7,7 @@ use quorate::session::{Ended, Opening};
 use quorate::{Client, ClientOptions, Consistency, Failure, Pending, Position, Reason};
 use quorate_consensus::batch::put_item;
 use quorate_consensus::{Nanos, NodeId, Slot};
-use quorate_replica::{EventPage, GroupOutcome};
+use quorate_replica::{ApplicationIdentity, EventPage, GroupOutcome};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -103,7 +103,7 @@ fn welcome() -> ReplicaMessage {
         command_bytes_max: 1_000,
         election_timeout_us: 100_000,
         cluster: Default::default(),
-        application: Bytes::new(),
+        application: ApplicationIdentity::of_server(1).encode(),
         streams: None,
     };
     if let ReplicaMessage::Welcome { cluster, .. } = &mut welcome {
