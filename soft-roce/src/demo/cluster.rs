@@ -55,6 +55,7 @@ impl<'a> Cluster<'a> {
             format!("{{ node = {node}, peer = '127.0.0.1:{peer}', client = '127.0.0.1:{client}' }}")
         };
         for node in NODES {
+            // An emulated CPU is slow, so heartbeats and polling must leave it time for the work.
             let config = format!(
                 "member = [{}]\n\
                  [replica]\nnode = {node}\ndirectory = {:?}\nstorage_backend = \
@@ -63,7 +64,8 @@ impl<'a> Cluster<'a> {
                  [rdma]\ndevice = '{device}'\n\
                  [client]\nlisten = '{listen}:{}'\n\
                  value_bytes_max = '1MiB'\n\
-                 [unstable]\nsegment_bytes = '16MiB'\n",
+                 [timers]\nheartbeat = '250ms'\nelection_timeout = '3s'\n\
+                 [unstable]\nsegment_bytes = '16MiB'\nspin = 0\n",
                 NODES.map(member).join(", "),
                 cluster.file(node, "data"),
                 client_ports[node - 1],
