@@ -428,7 +428,7 @@ fn cluster_command_prints_short_lines_and_no_transient_problems() {
     wait("a leader in the output", process::PATIENCE, || shows("ready: 3/3 up"));
 
     let first = lines();
-    assert!(first.iter().any(|line| line == "starting"), "{first:#?}");
+    assert!(!first.iter().any(|line| line.starts_with("no leader")), "{first:#?}");
     assert!(first.len() <= 11, "{first:#?}");
     // We have no control over the length of the directory's path.
     let long = first.iter().find(|line| line.len() > 80 && !line.starts_with("data in "));
