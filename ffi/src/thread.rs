@@ -48,13 +48,6 @@ thread_local! {
     static LAUNCHER: RefCell<Option<Sender<Launch>>> = const { RefCell::new(None) };
 }
 
-/// How many threads should serve a client port if `cpus` are available. This leaves one CPU to the
-/// replica's thread, and uses at most four.
-#[must_use]
-pub fn default_client_threads(cpus: usize) -> usize {
-    cpus.saturating_sub(1).clamp(1, 4)
-}
-
 /// Starts a thread.
 ///
 /// # Errors

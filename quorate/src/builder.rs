@@ -534,6 +534,9 @@ impl Builder {
         let monitoring = self.monitoring.as_deref().map(MonitoringPort::open).transpose()?;
         #[cfg(feature = "tls")]
         let certificates = crate::tls::Monitor::new(&self);
+        // A custom transport may be unable to wait for a front end.
+        #[cfg(feature = "client")]
+        let is_free = self.front_end.is_none() && !matches!(self.network, Network::Custom(_));
         let transport = self.take_transport()?;
         #[cfg(feature = "client")]
         let admin_port = self.bind_admin_port()?;
@@ -553,7 +556,7 @@ impl Builder {
         let node = Node::new(options, transport, log, recovered, Box::new(machine))?;
         #[cfg(feature = "client")]
         let listener = match &self.clients {
-            Some(address) => Some(self.listen_for_clients(address, node.handle())?),
+            Some(address) => Some(self.listen_for_clients(address, node.handle(), is_free)?),
             None => None,
         };
         #[cfg(feature = "client")]

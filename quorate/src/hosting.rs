@@ -74,7 +74,7 @@ impl Template {
         self.0
             .clients
             .as_ref()
-            .map(|address| self.0.listen_for_clients(address, router))
+            .map(|address| self.0.listen_for_clients(address, router, false))
             .transpose()
     }
 }

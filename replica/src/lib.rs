@@ -58,11 +58,12 @@ pub use client::local_client::{LocalClient, Reply};
 pub use client::notification::Notification;
 pub use client::operations::Initialized;
 pub use client::outcome::{Committed, Failure, GroupOutcome, LogEvent, Reason};
-pub use client::pending::{Pending, PendingReplies, PendingWithSlot, Responder, WaitingWork};
+pub use client::pending::{Pending, PendingReplies, PendingWithSlot, Responder};
 pub use client::port::PortRequests;
 pub use client::quota::REQUEST_BYTES_MAX;
 pub use client::subscription::Subscription;
 pub use client::view::View;
+pub use client::waiting::{Waiter, WaitingWork};
 pub use clock::Clock;
 pub use events::feed::{Event, EventPage, EventSource, Feed};
 pub use events::position::{InvalidPosition, Position};
@@ -106,3 +107,4 @@ pub use status::{
 };
 pub use threads::front_end::FrontEnd;
 pub use threads::runner::Runner;
+pub use threads::spin::Spin;

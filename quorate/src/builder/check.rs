@@ -18,7 +18,7 @@ impl Builder {
         self.stream_options(address)?;
         if let Some(address) = &self.clients {
             self.guard(super::resolve("clients", address)?)?;
-            self.client_thread_count()?;
+            self.choose_client_threads()?;
         }
         if let Some((_, secret)) = &self.admin.port {
             self.check_admin_secret(secret).map_err(|text| StartError::option("admin", text))?;

@@ -43,6 +43,12 @@ impl Quota {
         has_room(self.used.load(SeqCst), bytes)
     }
 
+    /// The number of outstanding requests.
+    #[inline]
+    pub(super) fn requests(&self) -> u64 {
+        self.used.load(SeqCst) >> BYTES_BITS
+    }
+
     /// Resolves when there is room for another request.
     pub(super) fn room(&self) -> Pending<()> {
         if !self.has_room(0) {

@@ -2,6 +2,7 @@
 
 use super::application::Identify;
 use super::batch::{Quota, Terms};
+use super::borrower::CallerBorrower;
 use super::calls::TOPIC_BYTES_MAX;
 use super::driver::{Driver, Target};
 use super::feeds::{FeedRequest, RemoteSource};
@@ -10,10 +11,9 @@ use super::queue::{Lane, Queue, Request};
 use super::session::{Opening, Session};
 use quorate_consensus::{Nanos, Slot};
 use quorate_replica::{
-    COMMAND_BYTES_LIMIT, Consistency, Failure, Feed, Handle, Pending, Position, Reason,
-    WaitingWork, may_block,
+    COMMAND_BYTES_LIMIT, Consistency, Failure, Feed, Handle, Pending, Position, Reason, Waiter,
+    may_block,
 };
-use std::pin::Pin;
 use std::sync::Arc;
 use std::thread::ThreadId;
 use std::time::Duration;
@@ -72,27 +72,7 @@ pub(super) struct Thread {
     id: ThreadId,
     /// The process that has the thread. A forked child has none to wait for.
     process: u32,
-    /// Lets a waiting caller do the thread's work when the connection is an RDMA stream. Each
-    /// outstanding request holds a reference.
-    work: Option<Arc<dyn WaitingWork>>,
-}
-
-/// The future that the client's thread runs, and the work that waiting callers can take over.
-type Threads = (Pin<Box<dyn Future<Output = ()> + Send>>, Option<Arc<dyn WaitingWork>>);
-
-fn divide_work(driver: Driver) -> Threads {
-    #[cfg(feature = "rdma")]
-    if let Some(tasks) = driver.dialer.as_ref().map(|dialer| dialer.tasks.clone()) {
-        let borrower = super::stream_tasks::CallerBorrower::new(tasks.clone());
-        let run = async move {
-            tokio::select! {
-                () = tasks.run() => {}
-                () = tasks.executor().spawn(driver.run()) => {}
-            }
-        };
-        return (Box::pin(run), Some(borrower));
-    }
-    (Box::pin(driver.run()), None)
+    borrower: Arc<CallerBorrower>,
 }
 
 impl Client {
@@ -134,10 +114,17 @@ impl Client {
     fn start(options: ClientOptions, target: Target) -> Result<Self, ConnectError> {
         let driver = Driver::new(options.clone(), target);
         let queue = driver.queue();
-        let (run, work) = divide_work(driver);
+        let tasks = driver.tasks.clone();
+        let borrower = Arc::new(CallerBorrower::new(tasks.clone(), options.spin));
+        let run = async move {
+            tokio::select! {
+                () = tasks.run() => {}
+                () = tasks.executor().spawn(driver.run()) => {}
+            }
+        };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let thread = quorate_ffi::thread::spawn("quorate-client", move || runtime.block_on(run))?;
-        let thread = Thread { id: thread.thread().id(), process: std::process::id(), work };
+        let thread = Thread { id: thread.thread().id(), process: std::process::id(), borrower };
         Ok(Self::of(queue, &options, Some(thread)))
     }
 
@@ -225,8 +212,8 @@ impl Client {
     /// outages of any length.
     #[must_use]
     pub fn subscribe_to(&self, topic: &str, after: Position) -> Feed {
-        let source =
-            RemoteSource { client: self.clone(), key: self.new_key(), inbox: Arc::default() };
+        let (client, key, waiter) = (self.clone(), self.new_key(), self.waiter());
+        let source = RemoteSource { client, key, inbox: Arc::default(), waiter };
         if topic.len() > TOPIC_BYTES_MAX {
             let text =
                 format!("the topic has {} bytes, but the limit is {TOPIC_BYTES_MAX}", topic.len());
@@ -246,7 +233,7 @@ impl Client {
     /// could not be ended within the timeout.
     #[must_use]
     pub fn close(&self) -> Pending<()> {
-        self.shared.queue.close(Nanos(u64::MAX))
+        self.shared.close(Nanos(u64::MAX))
     }
 
     #[inline]
@@ -264,15 +251,27 @@ impl Client {
     #[inline]
     pub(super) fn add(&self, lane: Lane, quota: &Arc<Quota>, content: Option<&[u8]>) -> Pending {
         let pending = self.shared.queue.add(lane, self.terms, quota, content);
-        let Some(Thread { work: Some(work), .. }) = &self.shared.thread else { return pending };
-        let pending = pending.with_work(Some(Arc::clone(work)));
-        // Send the request now, because the caller may never wait for it.
-        work.advance();
-        pending
+        if let Some(thread) = &self.shared.thread {
+            // A caller that has replies to collect will make more requests soon.
+            let has_no_pending = || Arc::strong_count(&thread.borrower) == 1;
+            thread.borrower.on_request(|| has_no_pending() && quota.requests() <= 1);
+        }
+        pending.with_waiter(self.waiter())
+    }
+
+    #[inline]
+    pub(super) fn waiter(&self) -> Option<Waiter> {
+        self.shared.thread.as_ref().map(|it| Waiter::new(Arc::clone(&it.borrower) as _))
     }
 
     pub(super) fn push(&self, request: Request) {
         self.shared.queue.push(request);
+        self.hand_back();
+    }
+
+    /// Call this before relying on the client's thread without a [`Waiter`].
+    pub(super) fn hand_back(&self) {
+        self.shared.thread.iter().for_each(|thread| thread.borrower.hand_back());
     }
 
     pub(super) fn new_key(&self) -> u64 {
@@ -293,6 +292,11 @@ pub(super) fn check_length(length: usize) -> Result<(), Reason> {
 }
 
 impl Shared {
+    fn close(&self, timeout_max: Nanos) -> Pending<()> {
+        self.thread.iter().for_each(|thread| thread.borrower.hand_back());
+        self.queue.close(timeout_max)
+    }
+
     fn may_wait(&self) -> bool {
         let is_other =
             |it: &Thread| it.id != std::thread::current().id() && it.process == std::process::id();
@@ -302,7 +306,7 @@ impl Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        drop(self.queue.close(FAREWELL));
+        drop(self.close(FAREWELL));
         if self.may_wait() {
             self.queue.wait_until_closed();
         }

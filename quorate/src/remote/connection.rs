@@ -2,6 +2,7 @@
 
 use super::calls::{Calls, FRAME_OVERHEAD_BYTES};
 use super::handshake::Greeting;
+use super::moving::Mover;
 use super::traffic::Traffic;
 use super::wire::{ClientMessage, ReplicaMessage, StreamOffer, take_client_message};
 use bytes::BytesMut;
@@ -48,6 +49,7 @@ impl PortShare {
 /// The parts of the task share this. The lock is never contended, and only makes the task `Send`.
 struct Connection<'a> {
     port: &'a PortShare,
+    mover: Option<&'a Mover>,
     handle: Handle,
     /// The version of the protocol that both ends speak.
     version: u8,
@@ -57,13 +59,18 @@ struct Connection<'a> {
 }
 
 /// Serves requests for `handle`'s replica until the connection closes.
-pub(super) async fn serve(greeting: Greeting, handle: Handle, port: &PortShare) -> io::Result<()> {
+pub(super) async fn serve(
+    greeting: Greeting,
+    handle: Handle,
+    port: &PortShare,
+    mover: Option<&Mover>,
+) -> io::Result<()> {
     let Greeting { stream, incoming, version, principal, .. } = greeting;
     let (reader, mut writer) = tokio::io::split(stream);
     let notifications = handle.subscribe();
     let calls = Mutex::new(Calls::on_port(&handle, principal, Arc::clone(&port.traffic)));
     let (on_room, on_query) = Default::default();
-    let connection = Connection { port, handle, version, calls, on_room, on_query };
+    let connection = Connection { port, mover, handle, version, calls, on_room, on_query };
     let configuration = connection.welcome();
 
     // The writer is polled last, and so sends whatever the others have just added.
@@ -167,6 +174,9 @@ impl Connection<'_> {
             };
             if matches!(request, ClientMessage::Queries { .. }) {
                 self.on_query.notify_one();
+            }
+            if matches!(request, ClientMessage::Queries { .. } | ClientMessage::Group { .. }) {
+                self.mover.into_iter().for_each(Mover::on_request);
             }
             self.calls.lock().submit(request)?;
         }

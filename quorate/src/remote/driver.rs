@@ -5,6 +5,7 @@ use super::connection::{self, PortShare};
 use super::handshake::{Duplex, Greeting, Guard};
 use super::options::{ClientOptions, nanos};
 use super::queue::Queue;
+use super::shared_tasks::SharedTasks;
 use super::state::{ClientState, Disconnect};
 #[cfg(feature = "rdma")]
 use super::upgrade::Dialer;
@@ -46,22 +47,24 @@ pub(super) enum Target {
 
 impl Target {
     /// Connects and runs the handshake. Returns its final message, and the replica's IP address.
+    /// With `tasks`, their borrower can poll the socket.
     async fn connect(
         self,
         address: String,
         options: ClientOptions,
         limit: Nanos,
+        tasks: Option<SharedTasks>,
     ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage, IpAddr)> {
         let Self::Local(handle) = self else {
             // Allow for the round trip that a secret's TLS handshake adds to the other three.
             let limit = if options.secret.is_some() { limit.0 / 3 * 4 } else { limit.0 };
-            return timeout(Duration::from_nanos(limit), Greeting::connect(&address, &options))
-                .await?;
+            let attempt = Greeting::connect(&address, &options, tasks);
+            return timeout(Duration::from_nanos(limit), attempt).await?;
         };
         let (near, far) = tokio::io::duplex(256 << 10);
         tokio::spawn(async move {
             let greeting = Greeting::accept(Box::new(far), &Guard::default()).await?;
-            connection::serve(greeting, handle, &PortShare::new(None)).await
+            connection::serve(greeting, handle, &PortShare::new(None), None).await
         });
         let (stream, welcome) = Greeting::open(Box::new(near), &address, &options).await?;
         Ok((stream, welcome, Ipv4Addr::LOCALHOST.into()))
@@ -104,18 +107,21 @@ pub(super) struct Driver {
     target: Target,
     /// The instant that `state` and all deadlines measure time from.
     start: Instant,
+    pub(super) tasks: SharedTasks,
     #[cfg(feature = "rdma")]
-    pub(super) dialer: Option<Dialer>,
+    dialer: Option<Dialer>,
 }
 
 impl Driver {
     pub(super) fn new(options: ClientOptions, target: Target) -> Self {
+        let tasks = SharedTasks::new(options.spin);
         Self {
             state: ClientState::new(&options, crate::random()),
             target,
             start: Instant::now(),
             #[cfg(feature = "rdma")]
-            dialer: Dialer::new(&options),
+            dialer: Dialer::new(&options, &tasks),
+            tasks,
             options,
         }
     }
@@ -174,7 +180,8 @@ impl Driver {
         while !self.state.is_done() {
             let address = self.state.address().to_owned();
             let limit = self.state.connect_timeout();
-            let attempt = self.target.clone().connect(address, self.options.clone(), limit);
+            let tasks = Some(self.tasks.clone());
+            let attempt = self.target.clone().connect(address, self.options.clone(), limit, tasks);
             let made = self.while_serving_callers(attempt).await?;
 
             let greeting = made.as_ref().map(|(_, message, _)| message);
@@ -247,7 +254,7 @@ impl Driver {
             if let Some(address) = self.state.poll_scout(now) {
                 let limit = self.state.connect_timeout();
                 let attempt =
-                    self.target.clone().connect(address.clone(), self.options.clone(), limit);
+                    self.target.clone().connect(address.clone(), self.options.clone(), limit, None);
                 scouts.spawn(async { attempt.await.map(|(_, welcome, _)| (address, welcome)) });
             }
 

@@ -13,6 +13,7 @@ use super::queue::Request;
 use super::wire::{ClientMessage, Outcome, WINDOW_BYTES, window_bytes};
 use parking_lot::Mutex;
 use quorate_consensus::Nanos;
+use quorate_replica::Waiter;
 use quorate_replica::{EventPage, EventSource, Failure, Position, Reason};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -64,16 +65,15 @@ pub(super) struct RemoteSource {
     pub(super) client: Client,
     pub(super) key: u64,
     pub(super) inbox: SharedInbox,
+    pub(super) waiter: Option<Waiter>,
 }
 
 impl RemoteSource {
     pub(super) fn fail(&self, reason: Reason) {
         self.inbox.lock().error = Some(reason);
     }
-}
 
-impl EventSource for RemoteSource {
-    fn poll_page(&mut self, context: &mut Context<'_>) -> Poll<Result<EventPage, Failure>> {
+    fn take_page(&self, context: &Context<'_>) -> Poll<Result<EventPage, Failure>> {
         let mut inbox = self.inbox.lock();
         let Some(page) = inbox.pages.pop_front() else {
             if let Some(reason) = &inbox.error {
@@ -89,6 +89,14 @@ impl EventSource for RemoteSource {
             self.client.push(Request::Feed(self.key, FeedRequest::Resume));
         }
         Poll::Ready(Ok(page))
+    }
+}
+
+impl EventSource for RemoteSource {
+    fn poll_page(&mut self, context: &mut Context<'_>) -> Poll<Result<EventPage, Failure>> {
+        let page = self.take_page(context);
+        self.waiter.iter_mut().for_each(|waiter| waiter.set_asleep(page.is_pending()));
+        page
     }
 }
 

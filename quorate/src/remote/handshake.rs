@@ -15,7 +15,10 @@
 //! proof on to a running replica. The client sends its proof first, so an unauthenticated
 //! connection never receives a MAC that it could use to guess the secret offline.
 
+use super::lent_socket::LentSocket;
+use super::moving::Mover;
 use super::options::ClientOptions;
+use super::shared_tasks::SharedTasks;
 use super::socket::Socket;
 use super::wire::{
     ClientMessage, Malformed, ReplicaMessage, VERSIONS, take_client_message, take_replica_message,
@@ -64,6 +67,8 @@ impl Guard {
 pub(super) struct Accepted {
     pub(super) stream: Box<dyn Duplex>,
     pub(super) peer: SocketAddr,
+    /// Set if the connection can move to the replica's thread.
+    pub(super) mover: Option<Arc<Mover>>,
 }
 
 /// Returns the bytes that one end's MAC covers.
@@ -198,11 +203,16 @@ impl Greeting {
     pub(super) async fn connect(
         address: &str,
         options: &ClientOptions,
+        tasks: Option<SharedTasks>,
     ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage, IpAddr)> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let peer = socket.peer_addr()?;
-        let (stream, welcome) = Self::open(Box::new(Socket(socket)), address, options).await?;
+        let socket: Box<dyn Duplex> = match tasks {
+            Some(tasks) => Box::new(LentSocket::new(socket, tasks)?),
+            None => Box::new(Socket(socket)),
+        };
+        let (stream, welcome) = Self::open(socket, address, options).await?;
         Ok((stream, welcome, peer.ip()))
     }
 

@@ -1,16 +1,17 @@
 //! The port on which a replica serves [`super::Client`]s.
 
 use super::connection::{self, PortShare, TRANSFER_TIMEOUT};
-use super::handshake::{Accepted, Greeting, Guard};
-use super::socket::Socket;
+use super::handshake::{Accepted, Duplex, Greeting, Guard};
+use super::moving::{Mover, MovingSocket};
 #[cfg(feature = "rdma")]
-use super::stream_tasks::StreamTasks;
+use super::shared_tasks::SharedTasks;
+use super::socket::Socket;
 use super::threads::{Balancer, PortThread, new_runtime};
 use super::traffic::Limit;
 #[cfg(feature = "rdma")]
 use super::upgrade::StreamPort;
 use super::wire::StreamOffer;
-use crate::sockets::{self, LoginFlag, PendingLogins};
+use crate::sockets::{self, ClientThreads, EventLoop, LoginFlag, PendingLogins};
 use quorate_replica::{FrontEnd, Handle};
 use std::io;
 use std::net::SocketAddr;
@@ -95,7 +96,7 @@ struct Spawner {
     /// The runtime that a TCP connection was assigned to.
     runtime: Option<Arc<tokio::runtime::Handle>>,
     #[cfg(feature = "rdma")]
-    tasks: Option<StreamTasks>,
+    tasks: Option<SharedTasks>,
 }
 
 impl Spawner {
@@ -141,6 +142,7 @@ pub struct Listener {
     address: SocketAddr,
     #[cfg(feature = "rdma")]
     spawner: Spawner,
+    event_loop: Option<Arc<EventLoop>>,
     /// The first thread also accepts connections, runs their handshakes and polls RDMA streams. It
     /// is dropped first, so it never passes a connection to a thread that has stopped.
     _threads: Vec<PortThread>,
@@ -148,7 +150,7 @@ pub struct Listener {
 
 impl Listener {
     /// Listens on `address` and `streams`, and routes each client to a replica through `router`.
-    /// TCP connections are spread over `thread_count` threads.
+    /// TCP connections are spread over `client_threads`.
     ///
     /// # Errors
     /// Fails if the address is in use or a thread cannot be created.
@@ -157,7 +159,7 @@ impl Listener {
         streams: Option<StreamPort>,
         router: impl Router,
         guard: Guard,
-        thread_count: usize,
+        client_threads: ClientThreads,
     ) -> io::Result<Self> {
         let runtime = new_runtime()?;
         let listener = {
@@ -166,18 +168,25 @@ impl Listener {
         };
         let address = listener.local_addr()?;
 
-        let port = Port::new(Box::new(router), guard, streams.as_ref().map(StreamPort::offer));
-        let report = Arc::clone(&port.share.traffic).report_to(port.router.owner());
-        let spawner = Spawner::of(streams.as_ref());
-        let stream_tasks = spawner.clone().run();
         let mut balancer = Balancer::default();
         balancer.add(&runtime);
         let mut threads = Vec::new();
-        for _ in 1..thread_count {
+        let mut last_runtime = runtime.handle().clone();
+        for _ in 1..client_threads.count {
             let runtime = new_runtime()?;
             balancer.add(&runtime);
+            last_runtime = runtime.handle().clone();
             threads.push(PortThread::start("quorate-clients", runtime, std::future::pending())?);
         }
+        // That runtime is dropped last, so its timers outlive every connection.
+        let event_loop = client_threads.uses_replica_thread.then(|| EventLoop::new(last_runtime));
+        let event_loop = event_loop.transpose()?;
+
+        let offer = streams.as_ref().map(StreamPort::offer);
+        let port = Port::new(Box::new(router), guard, offer, event_loop.clone());
+        let report = Arc::clone(&port.share.traffic).report_to(port.router.owner());
+        let spawner = Spawner::of(streams.as_ref());
+        let stream_tasks = spawner.clone().run();
         let serve_port = async move {
             let pending_logins = PendingLogins::default();
             tokio::select! {
@@ -192,18 +201,19 @@ impl Listener {
             address,
             #[cfg(feature = "rdma")]
             spawner,
+            event_loop,
             _threads: threads,
         })
     }
 
-    /// Returns the front end that lets the replica's thread serve this port's RDMA streams, if the
-    /// port has any.
+    /// Returns the front end that lets the replica's thread serve this port's RDMA streams, or
+    /// else its busy TCP connections.
     pub(crate) fn front_end(&self) -> Option<Box<dyn FrontEnd>> {
         #[cfg(feature = "rdma")]
         if let Some(tasks) = &self.spawner.tasks {
-            return Some(Box::new(super::stream_tasks::ReplicaBorrower(tasks.clone())));
+            return Some(Box::new(super::shared_tasks::ReplicaBorrower(tasks.clone())));
         }
-        None
+        Some(Box::new(self.event_loop.clone()?.front_end()))
     }
 
     /// Returns the address that the port listens on.
@@ -217,6 +227,7 @@ struct Port {
     router: Box<dyn Router>,
     guard: Guard,
     share: PortShare,
+    event_loop: Option<Arc<EventLoop>>,
     /// A permit for each of [`CLIENTS_MAX`].
     places: Arc<Semaphore>,
     /// The connections that are being told that there is no descriptor for them.
@@ -224,11 +235,17 @@ struct Port {
 }
 
 impl Port {
-    fn new(router: Box<dyn Router>, guard: Guard, streams: Option<StreamOffer>) -> Arc<Self> {
+    fn new(
+        router: Box<dyn Router>,
+        guard: Guard,
+        streams: Option<StreamOffer>,
+        event_loop: Option<Arc<EventLoop>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             router,
             guard,
             share: PortShare::new(streams),
+            event_loop,
             places: Arc::new(Semaphore::new(CLIENTS_MAX)),
             refusals: PendingLogins::default(),
         })
@@ -283,7 +300,12 @@ async fn accept_socket(
     };
     let (mut socket, runtime) = balancer.assign(socket)?;
     let login = socket.login_flag();
-    Ok((Accepted { stream: Box::new(Socket(socket)), peer }, login, Spawner::on(runtime)))
+    let mover = port.event_loop.clone().map(Mover::new);
+    let stream: Box<dyn Duplex> = match &mover {
+        Some(mover) => Box::new(MovingSocket::new(socket, Arc::clone(mover))),
+        None => Box::new(Socket(socket)),
+    };
+    Ok((Accepted { stream, peer, mover }, login, Spawner::on(runtime)))
 }
 
 /// Tells a client that the port has no file descriptor for it. With TLS, that takes a handshake.
@@ -303,7 +325,7 @@ async fn refuse(socket: std::net::TcpStream, port: &Arc<Port>) {
 
 /// Runs the handshake, then starts serving the connection if the port has capacity for it.
 async fn greet(accepted: Accepted, login: LoginFlag, port: Arc<Port>, spawner: Spawner) {
-    let Accepted { stream, peer } = accepted;
+    let Accepted { stream, peer, mover } = accepted;
     let mut greeting = match Greeting::accept(stream, &port.guard).await {
         Ok(greeting) => greeting,
         Err(error) => return port.share.traffic.on_failed_handshake(peer, &error),
@@ -314,15 +336,20 @@ async fn greet(accepted: Accepted, login: LoginFlag, port: Arc<Port>, spawner: S
     login.set(true);
     port.share.traffic.on_accepted();
     spawner.clone().spawn_connection(async move {
+        let (shared, own) = (Arc::clone(&port), mover.clone());
         // A client may disconnect at any time.
-        let _ = serve(greeting, &port).await;
+        let work = Box::pin(async move { drop(serve(greeting, &shared, own.as_deref()).await) });
+        match mover {
+            Some(mover) => mover.run(work).await,
+            None => work.await,
+        }
         port.share.traffic.on_closed();
         // The balancer counts the references to each runtime.
         drop((place, spawner));
     });
 }
 
-async fn serve(mut greeting: Greeting, port: &Port) -> io::Result<()> {
+async fn serve(mut greeting: Greeting, port: &Port, mover: Option<&Mover>) -> io::Result<()> {
     // Route only after authentication, so that outsiders cannot find out which shards exist.
     let handle = match port.router.route(greeting.shard) {
         Ok(handle) => handle,
@@ -330,5 +357,5 @@ async fn serve(mut greeting: Greeting, port: &Port) -> io::Result<()> {
             return timeout(TRANSFER_TIMEOUT, greeting.refuse(&error.to_string())).await?;
         }
     };
-    connection::serve(greeting, handle, &port.share).await
+    connection::serve(greeting, handle, &port.share, mover).await
 }

@@ -42,13 +42,16 @@
 
 mod application;
 mod batch;
+mod borrower;
 mod calls;
 mod client;
 mod connection;
 mod driver;
 mod feeds;
 mod handshake;
+mod lent_socket;
 mod listener;
+mod moving;
 mod named;
 mod options;
 mod pipeline;
@@ -57,10 +60,9 @@ mod queries;
 mod queue;
 mod route;
 mod session;
+mod shared_tasks;
 mod socket;
 mod state;
-#[cfg(feature = "rdma")]
-mod stream_tasks;
 mod threads;
 mod traffic;
 mod unnamed;

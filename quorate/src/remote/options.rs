@@ -72,8 +72,9 @@ pub struct ClientOptions {
     /// The transport to use. The default is TCP. The secret and TLS also apply over RDMA and shared
     /// memory.
     pub network: ClientNetwork,
-    /// How long the client's thread busy-polls after each request and reply over RDMA or shared
-    /// memory, to avoid the cost of a wake-up. The default is 100 µs.
+    /// How long the client busy-polls for a reply, to avoid the cost of a wake-up. The default is
+    /// 100 µs. Over TCP, only a blocking caller polls, for four times as long, and only while
+    /// replies come that soon.
     pub spin: Duration,
     /// The traffic class for RDMA packets in both directions. By default, the host's setting
     /// applies.

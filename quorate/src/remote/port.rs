@@ -3,6 +3,7 @@
 use super::{Guard, Listener, Router};
 use crate::builder::resolve;
 use crate::options::NodeOptions;
+use crate::sockets::ClientThreads;
 use crate::{Builder, HostPort, Secret, StartError};
 use std::net::SocketAddr;
 
@@ -35,19 +36,18 @@ impl Builder {
     /// together.
     ///
     /// The default, 0, uses all available CPUs but one, with at least one thread and at most four.
+    ///
+    /// With 1, or by default with fewer than four CPUs, busy connections move to the replica's
+    /// thread, which saves two thread switches per request.
     #[must_use]
     pub fn client_threads(mut self, count: usize) -> Self {
         self.client_threads = count;
         self
     }
 
-    pub(crate) fn client_thread_count(&self) -> Result<usize, StartError> {
+    pub(crate) fn choose_client_threads(&self) -> Result<ClientThreads, StartError> {
         match self.client_threads {
-            0 => {
-                let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-                Ok(quorate_ffi::thread::default_client_threads(cpus))
-            }
-            count @ 1..=THREADS_MAX => Ok(count),
+            count @ 0..=THREADS_MAX => Ok(ClientThreads::choose(count)),
             count => Err(StartError::option(
                 "client_threads",
                 format!(
@@ -115,6 +115,7 @@ impl Builder {
         &self,
         address: &str,
         router: impl Router,
+        may_be_front_end: bool,
     ) -> Result<Listener, StartError> {
         let resolved = resolve("clients", address)?;
         let guard = self.guard(resolved)?;
@@ -127,8 +128,11 @@ impl Builder {
             _ => None,
         };
         #[cfg(not(feature = "rdma"))]
-        let streams = None;
-        Listener::bind(resolved, streams, router, guard, self.client_thread_count()?)
+        let streams = None::<super::listener::StreamPort>;
+        let mut threads = self.choose_client_threads()?;
+        // A replica has only one front end.
+        threads.uses_replica_thread &= may_be_front_end && streams.is_none();
+        Listener::bind(resolved, streams, router, guard, threads)
             .map_err(|source| StartError::ClientPort { address: address.into(), source })
     }
 }

@@ -113,6 +113,7 @@ impl Session {
         }
         let Shared { key, quota, .. } = &*self.shared;
         if !quota.has_room(0) && self.client.may_wait() {
+            self.client.hand_back();
             quota.wait_for_room();
         }
         self.client.add(Lane::Session(*key), quota, Some(command))
@@ -129,7 +130,7 @@ impl Session {
     /// Resolves when [`Session::propose`] would not block.
     #[must_use]
     pub fn room(&self) -> Pending<()> {
-        self.shared.quota.room()
+        self.shared.quota.room().with_waiter(self.client.waiter())
     }
 
     /// Resolves when the client learns that the session has ended, or stops renewing it.

@@ -8,7 +8,7 @@
 
 use super::handshake::{Accepted, Duplex, Greeting};
 use super::options::{ClientNetwork, ClientOptions};
-use super::stream_tasks::StreamTasks;
+use super::shared_tasks::SharedTasks;
 use super::wire::{ReplicaMessage, StreamOffer};
 use crate::builder::Device;
 use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
@@ -28,7 +28,7 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct StreamPort {
     acceptor: Acceptor,
     token: u64,
-    pub(super) tasks: StreamTasks,
+    pub(super) tasks: SharedTasks,
 }
 
 impl StreamPort {
@@ -51,7 +51,7 @@ impl StreamPort {
         Some(Self {
             acceptor: acceptor.ok()?,
             token: quorate_transport_tcp::nonce().ok()?,
-            tasks: StreamTasks::new(spin),
+            tasks: SharedTasks::new(spin),
         })
     }
 
@@ -70,7 +70,7 @@ impl StreamPort {
         };
         let peer = stream.peer_addr().ok_or(io::ErrorKind::NotConnected)?;
         let stream = Box::new(TokioStream::new(stream, Some(self.tasks.poller()))?);
-        Ok(Accepted { stream, peer })
+        Ok(Accepted { stream, peer, mover: None })
     }
 }
 
@@ -79,12 +79,12 @@ impl StreamPort {
 pub(super) struct Dialer {
     endpoint: Endpoint,
     transport: &'static str,
-    pub(super) tasks: StreamTasks,
+    tasks: SharedTasks,
 }
 
 impl Dialer {
     /// Returns `None` if the client is configured for TCP only, or if setup fails, which is logged.
-    pub(super) fn new(options: &ClientOptions) -> Option<Self> {
+    pub(super) fn new(options: &ClientOptions, tasks: &SharedTasks) -> Option<Self> {
         let device = match &options.network {
             ClientNetwork::Tcp => return None,
             ClientNetwork::Rdma => Device::Nic,
@@ -95,11 +95,7 @@ impl Dialer {
             let mut endpoint = EndpointOptions::default();
             endpoint.connect.traffic_class = options.traffic_class;
             let endpoint = Endpoint::start(&library, endpoint)?;
-            Ok(Self {
-                endpoint,
-                transport: library.transport_name(),
-                tasks: StreamTasks::new(options.spin),
-            })
+            Ok(Self { endpoint, transport: library.transport_name(), tasks: tasks.clone() })
         };
         let dialer = device.verbs().map_err(io::Error::other).and_then(start);
         dialer

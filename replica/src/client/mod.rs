@@ -28,6 +28,7 @@ pub(crate) mod request;
 pub(crate) mod shared;
 pub(crate) mod subscription;
 pub(crate) mod view;
+pub(crate) mod waiting;
 
 /// What `batches` and `completion` synchronize with. `tests/loom.rs` substitutes its own versions.
 mod sync {

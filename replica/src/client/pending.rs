@@ -2,6 +2,7 @@
 
 use crate::client::completion::{Completer, Framing, Ticket};
 use crate::client::outcome::{Failure, Reason};
+use crate::client::waiting::Waiter;
 use crate::state::guard;
 use bytes::Bytes;
 use quorate_consensus::{Slot, batch};
@@ -26,17 +27,7 @@ pub struct Pending<T = Bytes> {
     outcome: PendingState<T>,
     /// Applied to a reply before the caller gets it.
     finish: fn(T) -> Result<T, Failure>,
-    work: Option<Arc<dyn WaitingWork>>,
-}
-
-/// Work that produces an outcome, and that a waiting thread can take over from the thread that
-/// normally does it.
-pub trait WaitingWork: std::fmt::Debug + Send + Sync {
-    /// Does some of the work. Returns false if the other thread has taken it back.
-    fn advance(&self) -> bool;
-
-    /// Hands the work back, because the caller is not going to wait on its own thread.
-    fn release(&self);
+    waiter: Option<Waiter>,
 }
 
 #[derive(Debug)]
@@ -82,13 +73,6 @@ impl<T> Responder<T> {
 }
 
 impl Pending {
-    /// Lets [`Pending::wait`] do `work` before it blocks.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn with_work(self, work: Option<Arc<dyn WaitingWork>>) -> Self {
-        Self { work, ..self }
-    }
-
     /// Adds a caller with one command or query to `completer`.
     #[inline]
     #[must_use]
@@ -114,7 +98,7 @@ impl Pending {
             Ok(ticket) => PendingState::Batched(ticket, std::convert::identity),
             Err(reason) => PendingState::Known(Err(Failure::Rejected(reason))),
         };
-        Self { outcome, finish: Ok, work: None }
+        Self { outcome, finish: Ok, waiter: None }
     }
 
     /// For a reply with a single item: resolves to that item's content.
@@ -133,14 +117,22 @@ impl Pending {
 }
 
 impl<T> Pending<T> {
+    /// Lets [`Pending::wait`] do the work of `waiter` before it blocks.
+    #[inline]
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_waiter(self, waiter: Option<Waiter>) -> Self {
+        Self { waiter, ..self }
+    }
+
     pub(crate) fn receiving(receiver: oneshot::Receiver<Result<T, Failure>>) -> Self {
-        Self { outcome: PendingState::Receiving(receiver), finish: Ok, work: None }
+        Self { outcome: PendingState::Receiving(receiver), finish: Ok, waiter: None }
     }
 
     #[must_use]
     #[doc(hidden)]
     pub fn known(outcome: Result<T, Failure>) -> Self {
-        Self { outcome: PendingState::Known(outcome), finish: Ok, work: None }
+        Self { outcome: PendingState::Known(outcome), finish: Ok, waiter: None }
     }
 
     /// Polls for the outcome, whichever thread this is.
@@ -172,17 +164,24 @@ impl<T> Pending<T> {
         Some(outcome.and_then(self.finish))
     }
 
-    /// Works on the outcome for as long as possible, and calls `pause` between attempts.
+    /// Works on the outcome for as long as that pays off, and calls `pause` between attempts.
     fn work_while_waiting(&mut self, pause: fn()) -> Option<Result<T, Failure>> {
-        let work = self.work.take()?;
-        let mut context = Context::from_waker(Waker::noop());
-        while work.advance() {
-            if let Poll::Ready(outcome) = self.poll_outcome(&mut context) {
-                return Some(outcome);
-            }
-            pause();
+        let mut waiter = self.waiter.take()?;
+        let mut outcome = self.try_outcome();
+        if outcome.is_none() {
+            let mut is_done = || {
+                if let Poll::Ready(it) = self.poll_outcome(&mut Context::from_waker(Waker::noop()))
+                {
+                    outcome = Some(it);
+                }
+                outcome.is_some()
+            };
+            waiter.set_asleep(false);
+            waiter.work.work_until(&mut is_done, pause);
         }
-        None
+        waiter.set_asleep(outcome.is_none());
+        self.waiter = Some(waiter);
+        outcome
     }
 
     /// Busy-polls for up to `spin`, and then blocks.
@@ -272,13 +271,12 @@ impl<T: Unpin> Future for Pending<T> {
 
     #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(work) = self.work.take() {
-            work.release();
-        }
         if guard::is_executing() && !matches!(self.outcome, PendingState::Known(_)) {
             return Poll::Ready(Err(WOULD_DEADLOCK));
         }
-        self.poll_outcome(context)
+        let outcome = self.poll_outcome(context);
+        self.waiter.iter_mut().for_each(|waiter| waiter.set_asleep(outcome.is_pending()));
+        outcome
     }
 }
 

@@ -13,7 +13,7 @@ mod handover;
 mod hosted;
 mod parking;
 pub(crate) mod runner;
-mod spin;
+pub(crate) mod spin;
 
 pub use driver::{Driver, Polling, Replicas};
 pub use hosted::Hosted;

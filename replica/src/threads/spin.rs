@@ -13,7 +13,7 @@ const WAITS_PER_TRIAL: i64 = 64;
 /// much credit as it took. As a result, a thread blocks immediately if its work is rare, or if it
 /// shares its core with a thread that does not yield.
 #[derive(Debug)]
-pub(crate) struct Spin {
+pub struct Spin {
     /// Maximum time to poll after the last work, in nanoseconds.
     limit: i64,
     /// In nanoseconds. The thread polls while it is positive.
@@ -24,18 +24,20 @@ pub(crate) struct Spin {
 
 impl Spin {
     /// `limit` is the spin time; zero disables polling.
-    pub(crate) fn new(limit: Nanos) -> Self {
+    #[must_use]
+    pub fn new(limit: Nanos) -> Self {
         let limit = limit.0.min((i64::MAX / (4 * CREDIT_MAX)) as u64) as i64;
         Self { limit, credit: limit, since: None }
     }
 
     /// Whether polling has paid off recently.
-    pub(crate) fn has_credit(&self) -> bool {
+    #[must_use]
+    pub fn has_credit(&self) -> bool {
         self.credit > 0
     }
 
     /// Records that the iteration at `now` had work.
-    pub(crate) fn on_work(&mut self, now: Nanos) {
+    pub fn on_work(&mut self, now: Nanos) {
         if let Some(since) = self.since.take() {
             let waited = now.since(since).0 as i64;
             self.earn(if waited <= self.limit { self.limit } else { -waited });
@@ -44,7 +46,7 @@ impl Spin {
 
     /// Records that the iteration at `now` had no work. Returns whether to poll again instead of
     /// blocking.
-    pub(crate) fn continues(&mut self, now: Nanos) -> bool {
+    pub fn continues(&mut self, now: Nanos) -> bool {
         if self.credit <= 0 {
             self.earn((self.limit + WAITS_PER_TRIAL - 1) / WAITS_PER_TRIAL);
             return false;

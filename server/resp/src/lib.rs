@@ -46,7 +46,6 @@ pub use backend::{
 };
 pub use commands::sentinel::announce_leader;
 pub use connection::Connection;
-pub use connection::event_loop::EventLoop;
 pub use connection::handshake::TLS_REQUIRED;
 pub use connection::listener::{Duplex, StreamListener, serve};
 pub use hard_limits::HardLimitErrors;

@@ -1,9 +1,9 @@
 //! The front end's settings. `Settings` is read from this replica's configuration at startup.
 //! `SizeLimits` is cluster-wide, so it is fetched from the backend for each batch.
 
-use crate::connection::event_loop::EventLoop;
 use crate::users::Users;
 use crate::wire::parser::ParserLimits;
+use quorate::sockets::EventLoop;
 use std::sync::Arc;
 use std::time::Duration;
 

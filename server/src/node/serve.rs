@@ -13,10 +13,11 @@ use crate::node::health::Health;
 use anyhow::Result;
 use credentials::check_exposure;
 use ports::{listen_as_sentinel, listen_over_rdma, raise_descriptor_limit};
+use quorate::sockets::{ClientThreads, EventLoop};
 use quorate::{BytesMut, NodeId, random, sockets};
 use quorate_cli::config::{Config, memory, permissions};
+use quorate_resp as resp;
 use quorate_resp::pubsub::{self, Broker};
-use quorate_resp::{self as resp, EventLoop};
 use quorate_store::Command;
 use sd_notify::NotifyState;
 use shutdown::{STOP_TIMEOUT, finish, watch_for_stop_request};
@@ -24,7 +25,6 @@ use startup::{front_end_settings, start};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
-use threads::ClientThreads;
 
 /// Runs a replica until it gets a signal, its standard input closes (with `stop_with_stdin`), or it
 /// panics.
@@ -42,7 +42,8 @@ pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let mut config = config.clone();
     config.limits.process_memory_bytes.get_or_insert_with(|| memory::available_bytes(1));
 
-    let (threads, runtime) = ClientThreads::start(config.client.threads)?;
+    let threads = ClientThreads::choose(config.client.threads);
+    let runtime = threads::start(threads)?;
     let ran = runtime.block_on(run(&config, threads, stop_with_stdin));
     // A thread may still read from standard input.
     runtime.shutdown_background();

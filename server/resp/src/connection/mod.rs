@@ -12,7 +12,6 @@
 mod blocking;
 mod calls;
 mod duplex;
-pub(crate) mod event_loop;
 pub(crate) mod handshake;
 pub(crate) mod listener;
 mod outage;
@@ -94,7 +93,7 @@ impl<B: Backend> Connection<Stream, B> {
 
         while self.serve_while(|batch| !batch.has_streak()).await? {
             self.io = self.io.convert(|stream| stream.switch_threads(&event_loop))?;
-            let served = event_loop.executor.spawn(async move {
+            let served = event_loop.executor().spawn(async move {
                 let is_open = self.serve_while(RequestBatch::has_streak).await?;
                 io::Result::Ok(is_open.then_some(self))
             });

@@ -1,9 +1,8 @@
 //! [`Stream`]: every kind of client socket as one type, so that the connection code is compiled
 //! once instead of four times.
 
-use super::event_loop::{EventLoop, Socket};
 use super::listener::Duplex;
-use quorate::sockets::Connection;
+use quorate::sockets::{Connection, EventLoop, LoopSocket};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ pub(crate) enum Stream {
     /// Plaintext TCP on a client thread.
     Tcp(Connection),
     /// Plaintext TCP on the replica's thread.
-    InEventLoop(Connection<Socket>),
+    InEventLoop(Connection<LoopSocket>),
     /// TLS or RDMA, which stay on client threads.
     Other(Box<dyn Duplex>),
 }
@@ -24,7 +23,7 @@ impl Stream {
     pub(super) fn switch_threads(self, event_loop: &Arc<EventLoop>) -> io::Result<Self> {
         match self {
             Self::Tcp(stream) => stream.convert(|it| event_loop.adopt(it)).map(Self::InEventLoop),
-            Self::InEventLoop(socket) => socket.convert(Socket::release).map(Self::Tcp),
+            Self::InEventLoop(socket) => socket.convert(LoopSocket::release).map(Self::Tcp),
             Self::Other(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }

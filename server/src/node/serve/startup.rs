@@ -6,13 +6,14 @@ use crate::node::drift::Drift;
 use crate::node::health::{Checked, Health};
 use anyhow::Result;
 use quorate::config::read_secret;
+use quorate::sockets::EventLoop;
 use quorate::sockets::{self, Listener};
 use quorate::tls::TlsFiles;
 use quorate::{Builder, Replica};
 use quorate_cli::config::{ClientConfig, Config, permissions};
 use quorate_machine::KvMachine;
+use quorate_resp as resp;
 use quorate_resp::pubsub::Publisher;
-use quorate_resp::{self as resp, EventLoop};
 use quorate_store::Limits;
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Decides which thread polls the RDMA streams and runs their tasks.
+//! Decides which thread polls a port's RDMA streams, or a client's connection, and runs their
+//! tasks.
 //!
 //! Normally a tokio runtime thread does both. But often another thread is already waiting for the
 //! same traffic: a caller that waits for its reply, or the replica's thread that waits for a
@@ -10,21 +11,24 @@
 //! the application. The runtime thread therefore checks on it every [`WATCH_INTERVAL`] and takes
 //! the tasks back if it has gone quiet, so no task waits for more than two intervals.
 
+use super::lent_socket::Watch;
 use crate::front_end::Executor;
 use parking_lot::Mutex;
-use quorate_replica::{FrontEnd, LocalClient, WaitingWork};
+#[cfg(feature = "rdma")]
+use quorate_replica::{FrontEnd, LocalClient};
+#[cfg(feature = "rdma")]
 use quorate_transport_rdma::stream::Poller;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::{Arc, Weak};
 use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 /// The resolution of tokio's timers.
-const WATCH_INTERVAL: Duration = Duration::from_millis(1);
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// How long one call may run tasks, roughly the cost of two thread switches. The runtime thread
 /// runs whatever is left.
 const TIME_SLICE: Duration = Duration::from_micros(30);
@@ -32,14 +36,16 @@ const TIME_SLICE: Duration = Duration::from_micros(30);
 /// A set of streams and their tasks, served by either the runtime thread or a borrower. Clones
 /// share the same set.
 #[derive(Clone, Debug)]
-pub(super) struct StreamTasks(Arc<Shared>);
+pub(super) struct SharedTasks(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     executor: Executor,
+    #[cfg(feature = "rdma")]
     poller: Arc<Poller>,
-    /// The runtime's handle, while its thread is running. A borrower holds this lock while it runs
-    /// tasks.
+    socket: Watch,
+    /// The runtime's handle, while its thread is running. Whoever runs tasks holds this
+    /// lock.
     runtime: Mutex<Option<Handle>>,
     /// Whether a borrower has polled since the runtime thread last checked.
     has_borrower: AtomicBool,
@@ -66,15 +72,18 @@ impl Wake for RuntimeWaker {
     }
 }
 
-impl StreamTasks {
+impl SharedTasks {
     /// Creates an empty set whose streams are polled for `spin` after each read or write. No task
-    /// runs until [`StreamTasks::run`] is called.
+    /// runs until [`SharedTasks::run`] is called.
+    #[cfg_attr(not(feature = "rdma"), expect(unused_variables, reason = "only streams spin"))]
     pub(super) fn new(spin: Duration) -> Self {
         let runtime_waker = Arc::<RuntimeWaker>::default();
         let waker = Waker::from(Arc::clone(&runtime_waker));
         Self(Arc::new(Shared {
             executor: Executor::new(waker.clone()),
+            #[cfg(feature = "rdma")]
             poller: Arc::new(Poller::new(spin, waker)),
+            socket: Watch::default(),
             runtime: Mutex::default(),
             has_borrower: AtomicBool::new(false),
             runtime_waker,
@@ -85,6 +94,11 @@ impl StreamTasks {
         &self.0.executor
     }
 
+    pub(super) fn socket(&self) -> &Watch {
+        &self.0.socket
+    }
+
+    #[cfg(feature = "rdma")]
     pub(super) fn poller(&self) -> Arc<Poller> {
         Arc::clone(&self.0.poller)
     }
@@ -92,17 +106,17 @@ impl StreamTasks {
     /// The runtime thread's loop, which never returns. Once this future is dropped, no more tasks
     /// run.
     pub(super) async fn run(&self) {
-        let Shared { executor, poller, runtime, runtime_waker, .. } = &*self.0;
+        let Shared { executor, runtime, runtime_waker, .. } = &*self.0;
         *runtime.lock() = Some(Handle::current());
         let _closes = Closing(&self.0);
         loop {
-            executor.run_for(TIME_SLICE);
+            self.run_tasks();
             if executor.has_tasks() {
                 yield_to_runtime().await;
-            } else if runtime_waker.is_lent.load(SeqCst) {
+            } else if self.is_lent() {
                 self.watch_borrower().await;
-            } else if poller.is_active() {
-                if !poller.poll() {
+            } else if let Some(has_work) = self.poll_streams() {
+                if !has_work {
                     // The thread that will produce the input may need this core.
                     std::thread::yield_now();
                 }
@@ -117,52 +131,69 @@ impl StreamTasks {
         let notified = pin!(self.0.runtime_waker.notify.notified());
         let is_notified = tokio::time::timeout(WATCH_INTERVAL, notified).await.is_ok();
         if !is_notified && !self.0.has_borrower.swap(false, Relaxed) {
-            self.0.runtime_waker.is_lent.store(false, SeqCst);
+            self.release();
         }
     }
 
-    /// Borrows the tasks for the calling thread, or returns `false` if the streams are idle. A
-    /// borrower calls this and `poll` in a loop, and calls `release` before it blocks.
     #[inline]
-    fn borrow(&self) -> bool {
-        if !self.0.poller.is_active() {
-            self.release();
-            return false;
-        }
+    pub(super) fn is_lent(&self) -> bool {
+        self.0.runtime_waker.is_lent.load(SeqCst)
+    }
+
+    /// Lends the tasks to the calling thread. A borrower calls this and polls in a loop, and calls
+    /// `release` before it sleeps.
+    #[inline]
+    pub(super) fn lend(&self) {
         self.0.has_borrower.store(true, Relaxed);
-        let RuntimeWaker { is_lent, notify } = &*self.0.runtime_waker;
-        if !is_lent.load(SeqCst) && !is_lent.swap(true, SeqCst) {
-            // Tell the runtime thread to start checking on the borrower.
-            notify.notify_one();
-        }
-        true
+        self.set_lent(true);
     }
 
     /// Returns the tasks to the runtime thread.
     #[inline]
-    fn release(&self) {
+    pub(super) fn release(&self) {
+        self.set_lent(false);
+    }
+
+    #[inline]
+    fn set_lent(&self, wanted: bool) {
         let RuntimeWaker { is_lent, notify } = &*self.0.runtime_waker;
-        if is_lent.load(SeqCst) && is_lent.swap(false, SeqCst) {
+        if is_lent.load(SeqCst) != wanted && is_lent.swap(wanted, SeqCst) != wanted {
+            self.0.socket.wake();
+            // The runtime thread starts to check on the borrower, or to do the work.
             notify.notify_one();
         }
     }
 
-    /// Polls the streams. Returns whether `run_tasks` has work.
-    fn poll(&self) -> bool {
-        self.0.executor.has_tasks() || self.0.poller.poll()
+    /// Polls the streams, and returns whether a task is ready. Returns `None` if they are idle.
+    #[inline]
+    pub(super) fn poll_streams(&self) -> Option<bool> {
+        #[cfg(feature = "rdma")]
+        if self.0.poller.is_active() {
+            return Some(self.0.executor.has_tasks() || self.0.poller.poll());
+        }
+        None
     }
 
-    /// Runs tasks on the calling thread for a few microseconds, and leaves the rest to the runtime
-    /// thread.
-    fn run_tasks(&self) {
-        if let Some(runtime) = self.0.runtime.try_lock()
-            && let Some(runtime) = &*runtime
-        {
-            let _timers = runtime.enter();
-            self.0.executor.run_for(TIME_SLICE);
+    /// Runs tasks on the calling thread for a few microseconds, after any other thread that is
+    /// doing so.
+    pub(super) fn run_tasks(&self) {
+        self.run_on(self.0.runtime.lock().as_ref());
+    }
+
+    /// Like `run_tasks`, but leaves to the runtime thread whatever it cannot do at once.
+    pub(super) fn try_run_tasks(&self) {
+        if let Some(runtime) = self.0.runtime.try_lock() {
+            self.run_on(runtime.as_ref());
         }
         if self.0.executor.has_tasks() {
             self.0.runtime_waker.notify.notify_one();
+        }
+    }
+
+    fn run_on(&self, runtime: Option<&Handle>) {
+        if let Some(runtime) = runtime.filter(|_| self.0.executor.has_tasks()) {
+            let _timers = runtime.enter();
+            self.0.executor.run_for(TIME_SLICE);
         }
     }
 }
@@ -175,6 +206,7 @@ impl Drop for Closing<'_> {
         self.0.runtime.lock().take();
         // Clear the poller first. Once the executor is closed, a wake-up during a poll would drop a
         // stream while its lock is held.
+        #[cfg(feature = "rdma")]
         self.0.poller.clear();
         self.0.executor.close();
     }
@@ -182,53 +214,27 @@ impl Drop for Closing<'_> {
 
 /// Lets the replica's thread serve the client port's streams, as long as the thread is awake and
 /// the streams are active.
-pub(super) struct ReplicaBorrower(pub(super) StreamTasks);
+#[cfg(feature = "rdma")]
+pub(super) struct ReplicaBorrower(pub(super) SharedTasks);
 
+#[cfg(feature = "rdma")]
 impl FrontEnd for ReplicaBorrower {
     fn poll(&mut self, _is_readable: bool) -> bool {
-        self.0.borrow() && self.0.poll()
+        let has_work = self.0.poll_streams();
+        if has_work.is_some() {
+            self.0.lend()
+        } else {
+            self.0.release()
+        }
+        has_work == Some(true)
     }
 
     fn run(&mut self, _: &mut LocalClient) {
-        self.0.run_tasks();
+        self.0.try_run_tasks();
     }
 
     fn on_idle(&mut self) {
         self.0.release();
-    }
-}
-
-/// Lets a waiting caller serve the client's stream, but only if its request is the only one
-/// outstanding. Otherwise the caller would return with its reply and leave the others waiting.
-#[derive(Debug)]
-pub(super) struct CallerBorrower {
-    tasks: StreamTasks,
-    /// Used to count requests. All clones of a client share one strong reference, and each
-    /// `Pending` holds another.
-    this: Weak<Self>,
-}
-
-impl CallerBorrower {
-    pub(super) fn new(tasks: StreamTasks) -> Arc<Self> {
-        Arc::new_cyclic(|this| Self { tasks, this: this.clone() })
-    }
-}
-
-impl WaitingWork for CallerBorrower {
-    fn advance(&self) -> bool {
-        if self.this.strong_count() > 2 {
-            self.tasks.release();
-            return false;
-        }
-        let is_borrowed = self.tasks.borrow();
-        if is_borrowed && self.tasks.poll() {
-            self.tasks.run_tasks();
-        }
-        is_borrowed
-    }
-
-    fn release(&self) {
-        self.tasks.release();
     }
 }
 
@@ -245,7 +251,7 @@ async fn yield_to_runtime() {
     .await;
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "rdma"))]
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
@@ -258,8 +264,8 @@ mod tests {
 
     /// Returns tasks whose streams stay active, and their runtime thread, which exits when the
     /// sender is dropped.
-    fn start() -> (StreamTasks, oneshot::Sender<()>, JoinHandle<()>) {
-        let tasks = StreamTasks::new(Duration::from_secs(3_600));
+    fn start() -> (SharedTasks, oneshot::Sender<()>, JoinHandle<()>) {
+        let tasks = SharedTasks::new(Duration::from_secs(3_600));
         let (stop, stopped) = oneshot::channel();
         let owned = tasks.clone();
         let thread = thread::spawn(move || {
@@ -282,7 +288,7 @@ mod tests {
         // Retry, because the runtime thread takes over whenever this thread is preempted.
         while threads.try_recv() != Ok(thread::current().id()) {
             assert!(Instant::now() < deadline, "only the runtime thread runs tasks");
-            assert!(tasks.borrow());
+            tasks.lend();
             let sender = sender.clone();
             let task = async move {
                 drop(tokio::time::sleep(PATIENCE));
@@ -298,7 +304,7 @@ mod tests {
         let (tasks, _stop, _) = start();
         let (sender, done) = channel();
         for _ in 0..20 {
-            assert!(tasks.borrow());
+            tasks.lend();
             let sender = sender.clone();
             // By the time the timer wakes this task, the runtime thread is watching the borrower.
             let task = async move {
@@ -309,7 +315,7 @@ mod tests {
             done.recv_timeout(PATIENCE).unwrap();
         }
         let deadline = Instant::now() + PATIENCE;
-        while tasks.0.runtime_waker.is_lent.load(SeqCst) {
+        while tasks.is_lent() {
             assert!(Instant::now() < deadline, "no thread polls the streams");
             thread::yield_now();
         }

@@ -6,35 +6,33 @@
 //! just as they would on any other thread. If a slow state machine is holding up the replica's
 //! thread, the connections run on the tokio runtime instead.
 
+use super::reader::{Reader, pending_if_blocked};
+use crate::front_end::{Executor, FrontEnd, LocalClient};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Registry, Token};
 use parking_lot::Mutex;
-use quorate::front_end::{Executor, FrontEnd, LocalClient};
 use std::cell::Cell;
-use std::io::{self, IoSlice, Read, Write};
+use std::io::{self, IoSlice, Write};
 use std::net::{Shutdown, TcpStream};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
+use tokio::sync::SetOnce;
 
 /// Maximum number of socket events per system call.
 const EVENTS_MAX: usize = 1024;
-/// The minimum and maximum read size. We have to zero the buffer before reading, so it should be
-/// small enough to stay in the CPU cache.
-const READ_BYTES_MIN: usize = 4 << 10;
-const READ_BYTES_MAX: usize = 256 << 10;
 /// Sockets use their file descriptor as the token, so this value cannot collide with them.
 const WAKER: Token = Token(usize::MAX);
 /// How long connections may run between two iterations of the replica's loop.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
 thread_local! {
-    /// Whether this thread polls the event loop before it blocks.
-    static POLLS: Cell<bool> = const { Cell::new(false) };
+    /// The descriptor of the event loop that this thread polls before it blocks.
+    static POLLS: Cell<Option<RawFd>> = const { Cell::new(None) };
 }
 
 /// Serves connections on the replica's thread.
@@ -44,8 +42,9 @@ pub struct EventLoop {
     registry: Registry,
     /// Indexed by file descriptor.
     sockets: Mutex<Vec<Readiness>>,
-    pub(crate) executor: Executor,
+    executor: Executor,
     runtime: Handle,
+    stopped: SetOnce<()>,
 }
 
 #[derive(Debug)]
@@ -74,13 +73,15 @@ impl EventLoop {
     pub fn new(runtime: Handle) -> io::Result<Arc<Self>> {
         let poll = mio::Poll::new()?;
         let events = Events::with_capacity(EVENTS_MAX);
-        let waker = Arc::new(LoopWaker(mio::Waker::new(poll.registry(), WAKER)?));
+        let registry = poll.registry().try_clone()?;
+        let waker = Arc::new(LoopWaker(mio::Waker::new(&registry, WAKER)?, registry.as_raw_fd()));
         Ok(Arc::new(Self {
-            registry: poll.registry().try_clone()?,
+            registry,
             poller: Mutex::new(Poller { poll, events, has_more: false }),
             sockets: Mutex::default(),
             executor: Executor::new(waker.into()),
             runtime,
+            stopped: SetOnce::new(),
         }))
     }
 
@@ -90,8 +91,22 @@ impl EventLoop {
         Connections { event_loop: self, is_standby: false }
     }
 
+    /// Returns the executor whose tasks the replica's thread runs.
+    #[must_use]
+    pub fn executor(&self) -> &Executor {
+        &self.executor
+    }
+
+    /// Resolves when the replica has stopped, after which the loop's sockets get no more events.
+    pub async fn stopped(&self) {
+        self.stopped.wait().await;
+    }
+
     /// Takes a socket over from the runtime.
-    pub(crate) fn adopt(self: &Arc<Self>, stream: tokio::net::TcpStream) -> io::Result<Socket> {
+    ///
+    /// # Errors
+    /// Fails if the kernel is out of memory.
+    pub fn adopt(self: &Arc<Self>, stream: tokio::net::TcpStream) -> io::Result<LoopSocket> {
         let stream = stream.into_std()?;
         let descriptor = stream.as_raw_fd();
         let index = descriptor as usize;
@@ -103,17 +118,17 @@ impl EventLoop {
         let interest = Interest::READABLE | Interest::WRITABLE;
         self.registry.register(&mut SourceFd(&descriptor), Token(index), interest)?;
         let registration = Registration { event_loop: Arc::clone(self), index };
-        Ok(Socket { registration, stream, must_yield: false, read_bytes: READ_BYTES_MAX })
+        Ok(LoopSocket { registration, stream, must_yield: false, reader: Reader::default() })
     }
 
     /// Collects socket events. Returns whether there is work.
     fn poll(&self, is_readable: bool) -> bool {
-        POLLS.set(true);
+        POLLS.set(Some(self.registry.as_raw_fd()));
         let mut sockets = self.sockets.lock();
         // No socket was ever adopted, as at a follower without clients, so there is nothing to
         // poll.
         if sockets.is_empty() {
-            return false;
+            return self.executor.has_tasks();
         }
 
         let Poller { poll, events, has_more } = &mut *self.poller.lock();
@@ -132,7 +147,7 @@ impl EventLoop {
 }
 
 /// Wakes the replica's thread when another thread has woken one of its tasks.
-struct LoopWaker(mio::Waker);
+struct LoopWaker(mio::Waker, RawFd);
 
 impl Wake for LoopWaker {
     fn wake(self: Arc<Self>) {
@@ -140,7 +155,7 @@ impl Wake for LoopWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if !POLLS.get() {
+        if POLLS.get() != Some(self.1) {
             // Fails only if a wake-up is pending already.
             let _ = self.0.wake();
         }
@@ -183,6 +198,7 @@ impl Drop for Connections {
     /// pending writes.
     fn drop(&mut self) {
         self.event_loop.executor.pass_to(&self.event_loop.runtime);
+        let _ = self.event_loop.stopped.set(());
     }
 }
 
@@ -213,39 +229,33 @@ impl Drop for Registration {
 
 /// A socket in an [`EventLoop`], for use by one task.
 #[derive(Debug)]
-pub(crate) struct Socket {
+pub struct LoopSocket {
     /// Must be dropped before the file descriptor can be reused.
     registration: Registration,
     stream: TcpStream,
     /// Forces a yield between two reads, so that a fast client cannot starve other tasks.
     must_yield: bool,
-    /// The size of the next read. It adapts to recent reads, so that we don't zero more bytes than
-    /// needed.
-    read_bytes: usize,
+    reader: Reader,
 }
 
-impl Socket {
+impl LoopSocket {
     /// Returns the socket to the runtime.
-    pub(crate) fn release(self) -> io::Result<tokio::net::TcpStream> {
+    ///
+    /// # Errors
+    /// Fails if the kernel is out of memory.
+    pub fn release(self) -> io::Result<tokio::net::TcpStream> {
         drop(self.registration);
         tokio::net::TcpStream::from_std(self.stream)
     }
 }
 
-impl AsFd for Socket {
+impl AsFd for LoopSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.stream.as_fd()
     }
 }
 
-fn pending_if_blocked<T>(result: io::Result<T>) -> Poll<io::Result<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
-        result => Poll::Ready(result),
-    }
-}
-
-impl AsyncRead for Socket {
+impl AsyncRead for LoopSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -263,17 +273,13 @@ impl AsyncRead for Socket {
         }
 
         // A short read means that the socket is drained, and new data will trigger another event.
-        let space = buffer.initialize_unfilled_to(buffer.remaining().min(self.read_bytes));
-        let length = std::task::ready!(pending_if_blocked(self.stream.read(space)))?;
-        self.must_yield = length == space.len();
-        let next = (2 * length).max(self.read_bytes / 8 * 7);
-        self.read_bytes = next.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-        buffer.advance(length);
+        let Self { reader, stream, must_yield, .. } = &mut *self;
+        *must_yield = ready!(reader.read(stream, buffer))?;
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for LoopSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
