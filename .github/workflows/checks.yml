@@ -17,7 +17,7 @@ jobs:
     outputs:
       jobs: ${{ steps.list.outputs.jobs }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - id: list
         run: echo "jobs=$(.ci/run --jobs "$SCOPE")" >>"$GITHUB_OUTPUT"
   run:
@@ -35,7 +35,7 @@ jobs:
       # the container's own overlay.
       options: --privileged --init --volume /dev:/dev --volume /var/tmp
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           # The stages `upgrade` and `semver` build the last release.
           fetch-depth: 0
@@ -56,7 +56,7 @@ jobs:
       image: rust:1.100-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: apt-get -qq update && apt-get -qq install -y libibverbs-dev librdmacm-dev
       - run: git config --global safe.directory "$PWD"
       - run: .ci/aarch64

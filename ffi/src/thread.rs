@@ -194,7 +194,16 @@ pub fn avoid_dedicated_cores() {
 /// such as a backup, which the application may call on any of its threads, including a pinned one.
 /// The owner of such a method saves the mask at startup, and uses [`CpuMask::for_new_threads`].
 #[derive(Clone, Copy, Debug)]
-pub struct CpuMask(CpuSet);
+pub struct CpuMask {
+    cpus: CpuSet,
+    /// Whether these were all of the process's CPUs. The mask then grows with its cpuset.
+    is_whole: bool,
+}
+
+/// The mask of the process's main thread.
+fn process_cpus() -> CpuSet {
+    sched_getaffinity(Some(rustix::process::getpid())).unwrap_or_default()
+}
 
 impl CpuMask {
     /// Returns the mask that a thread would get if the current thread started it now.
@@ -205,16 +214,23 @@ impl CpuMask {
         }
         // The call only fails on a host with more than 1,024 CPUs. The kernel rejects an empty
         // mask, so new threads then keep the one that they have inherited.
-        let own = Self(sched_getaffinity(None).unwrap_or_default());
-        if own.0.count() != 1 {
+        let cpus = sched_getaffinity(None).unwrap_or_default();
+        let own = Self { cpus, is_whole: cpus == process_cpus() };
+        if cpus.count() != 1 {
             return own;
         }
 
         // If that one core is dedicated, return the mask from before the claim, so that new threads
         // stay off it. This thread may have only inherited the core.
         let cores = CORES.lock();
-        let claim = cores.dedicated.iter().find(|(core, _)| own.0.is_set(*core));
+        let claim = cores.dedicated.iter().find(|(core, _)| cpus.is_set(*core));
         claim.map_or(own, |(_, before_claim)| *before_claim)
+    }
+
+    fn cpus_now(self) -> CpuSet {
+        let now = process_cpus();
+        let is_kept = |cpu| !self.cpus.is_set(cpu) || now.is_set(cpu);
+        if self.is_whole && (0..CpuSet::MAX_CPU).all(is_kept) { now } else { self.cpus }
     }
 
     /// Calls `run`, and gives this mask to the threads that it starts through this module. The
@@ -241,11 +257,16 @@ struct Cores {
 
 impl Cores {
     /// Moves a thread or process to the cores in `all` that are not dedicated, if there are any.
-    fn place(&self, task: Pid, CpuMask(all): CpuMask) {
+    fn place(&self, task: Pid, mask: CpuMask) {
+        let all = mask.cpus_now();
         let mut shared = all;
         self.dedicated.iter().for_each(|(core, _)| shared.unset(*core));
-        // If this fails, the previous affinity remains, which only costs latency.
-        let _ = sched_setaffinity(Some(task), if shared.count() > 0 { &shared } else { &all });
+        let wanted = if shared.count() > 0 { shared } else { all };
+        // Since Linux 6.2, a thread that has set its mask doesn't get CPUs that its cpuset gains.
+        if sched_getaffinity(Some(task)) != Ok(wanted) {
+            // If this fails, the previous affinity remains, which only costs latency.
+            let _ = sched_setaffinity(Some(task), &wanted);
+        }
     }
 
     fn place_sharers(&self) {

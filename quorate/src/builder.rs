@@ -709,6 +709,8 @@ impl Builder {
         if let Some(eligibility) = &self.leader_eligible {
             options.internal.leader_eligible = eligibility.clone();
         }
+        let factor = crate::test_host::TimeoutFactor::from_environment();
+        factor.map_err(|text| StartError::option("environment", text))?.apply(&mut options);
         options.internal.check_identity()?;
         options.check()?;
         Ok(options)

@@ -179,6 +179,7 @@ pub mod sockets;
 mod start_error;
 #[cfg(feature = "tcp")]
 pub mod streams;
+mod test_host;
 #[cfg(feature = "tls")]
 pub mod text;
 #[cfg(feature = "tls")]

@@ -1,7 +1,7 @@
 //! The guest's side of the control channel. It sets up the virtual machine, and then runs programs
 //! on the host's behalf.
 
-use crate::machine::{FORWARD_MAC, LAB_MAC};
+use crate::machine::{FORWARD_MAC, LAB_MACS};
 use crate::rxe::{self, Device, tool};
 use crate::wire::{self, Frame, Kind, PIECE_BYTES, PORT, Program, Ready, Status};
 use anyhow::{Context, Result, bail};
@@ -29,6 +29,8 @@ pub const PMEM: &str = "/quorate/pmem";
 pub const RESULTS: &str = "/quorate/results";
 /// Name of the RDMA device in a guest.
 pub const DEVICE: &str = "rxe0";
+/// Name of the RDMA device on the second network.
+const SECOND_DEVICE: &str = "rxe1";
 
 /// How long to wait for a device to appear. That normally takes seconds, but can take longer on a
 /// busy machine.
@@ -42,6 +44,7 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Setup {
     pub(crate) hosts: u16,
+    pub(crate) has_second_network: bool,
     pub(crate) device: bool,
     pub(crate) disk: bool,
     /// `None` if there is no persistent memory. Otherwise, whether it is backed by a file.
@@ -124,7 +127,7 @@ fn set_up(host: u16) -> Result<Ready> {
     tool("ip", &["link", "set", "lo", "up"])?;
     let own = address(host);
     let netdev = if setup.hosts > 1 {
-        let netdev = netdev(&format!("{LAB_MAC}:{host:02x}"))?;
+        let netdev = netdev(&format!("{}:{host:02x}", LAB_MACS[0]))?;
         interface(&netdev, &format!("{own}/24"))?;
         netdev
     } else {
@@ -139,6 +142,12 @@ fn set_up(host: u16) -> Result<Ready> {
         true => Some(rxe::create(DEVICE, &netdev, own)?),
         false => None,
     };
+    if setup.has_second_network {
+        let own = Ipv4Addr::new(10, 77, 1, host as u8);
+        let netdev = self::netdev(&format!("{}:{host:02x}", LAB_MACS[1]))?;
+        interface(&netdev, &format!("{own}/24"))?;
+        rxe::create(SECOND_DEVICE, &netdev, own)?;
+    }
 
     if let Some(directory) = &setup.writable {
         // Without a cache, files could not be mapped, and each page fault of a program in this

@@ -1,7 +1,7 @@
 //! The faults that a lab's script can inject with `quorate-soft-roce fault`.
 
-use anyhow::{Result, ensure};
-use quorate_soft_roce::{Lab, Traffic};
+use anyhow::{Context, Result, ensure};
+use quorate_soft_roce::{Lab, Switch, Traffic};
 use serde::{Deserialize, Serialize};
 
 /// A fault, or its repair. Hosts are numbered from 1.
@@ -33,7 +33,11 @@ pub(crate) enum Fault {
     /// Drop the RDMA packets from one host to another.
     CutRdma { from: u16, to: u16 },
     /// Drop the RDMA packets between all hosts. TCP keeps working.
-    BlockRdma,
+    BlockRdma {
+        /// Only on this network, in a lab with --second-network.
+        #[arg(value_parser = clap::value_parser!(u8).range(1..=2))]
+        network: Option<u8>,
+    },
     /// Drop a share of the packets from one host to another, between 0 and 1.
     Loss { from: u16, to: u16, share: f64 },
     /// Fail one of the RDMA connections (queue pairs) that host TO has with host FROM.
@@ -67,13 +71,15 @@ impl Fault {
                 check_host(from, hosts)?;
                 check_host(to, hosts)
             }
-            Self::BlockRdma | Self::Heal => Ok(()),
+            Self::BlockRdma { .. } | Self::Heal => Ok(()),
         }
     }
 
     /// Applies the fault to the machines or their network.
     pub(crate) fn inject(&self, lab: &Lab) -> Result<()> {
-        let network = lab.network();
+        let set = |from, to, traffic, fault| {
+            lab.networks().iter().for_each(|it| it.set(from, to, traffic, fault))
+        };
         let cut = quorate_soft_roce::Fault { cut: true, ..Default::default() };
         match *self {
             // The caller owns the programs, and has killed them.
@@ -91,19 +97,26 @@ impl Fault {
             Self::DeviceUp { host } => lab.host(host).device(true)?,
             Self::Netem { host, ref rule } if rule.is_empty() => lab.host(host).netem(None)?,
             Self::Netem { host, ref rule } => lab.host(host).netem(Some(&rule.join(" ")))?,
-            Self::Cut { from, to } => network.set(from, to, Traffic::All, cut),
-            Self::CutRdma { from, to } => network.set(from, to, Traffic::Rdma, cut),
-            Self::BlockRdma => {
-                for host in lab.hosts() {
-                    network.isolate(host.number(), Traffic::Rdma);
+            Self::Cut { from, to } => set(from, to, Traffic::All, cut),
+            Self::CutRdma { from, to } => set(from, to, Traffic::Rdma, cut),
+            Self::BlockRdma { network } => {
+                let all = lab.networks();
+                let blocked =
+                    network.map_or(Some(all), |it| all.get(usize::from(it) - 1..it.into()));
+                for network in blocked.context("the lab was started without --second-network")? {
+                    lab.hosts()
+                        .iter()
+                        .for_each(|host| network.isolate(host.number(), Traffic::Rdma));
                 }
             }
             Self::Loss { from, to, share } => {
                 let loss = quorate_soft_roce::Fault { loss: share, ..Default::default() };
-                network.set(from, to, Traffic::All, loss);
+                set(from, to, Traffic::All, loss);
             }
-            Self::FailPair { from, to } => network.fail_pair(from, to),
-            Self::Heal => network.heal(),
+            Self::FailPair { from, to } => {
+                lab.networks().iter().for_each(|it| it.fail_pair(from, to))
+            }
+            Self::Heal => lab.networks().iter().for_each(Switch::heal),
         }
         Ok(())
     }

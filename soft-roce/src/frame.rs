@@ -30,6 +30,12 @@ pub(crate) fn receiver(frame: &[u8]) -> Option<u8> {
     if group { None } else { frame.get(5).copied() }
 }
 
+/// Returns the traffic class of an IP packet: its DSCP and its ECN bits.
+pub(crate) fn traffic_class(frame: &[u8]) -> Option<u8> {
+    let start = word(frame, 14)?;
+    Some(if word(frame, 12)? == 0x86dd { start >> 4 } else { start } as u8)
+}
+
 /// Returns the protocol number and payload of the IP packet in a frame. IPv6 extension headers are
 /// not supported, because no guest sends them.
 fn transport(frame: &[u8]) -> Option<(u8, &[u8])> {

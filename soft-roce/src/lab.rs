@@ -48,6 +48,7 @@ pub struct Builder {
     memory_mebibytes: u32,
     cpus: u32,
     device: bool,
+    has_second_network: bool,
     disk_mebibytes: u32,
     pmem: Option<Pmem>,
     forwards: Vec<u16>,
@@ -68,6 +69,7 @@ impl Builder {
             memory_mebibytes: 768,
             cpus: 1,
             device: true,
+            has_second_network: false,
             disk_mebibytes: 0,
             pmem: None,
             forwards: Vec::new(),
@@ -104,6 +106,14 @@ impl Builder {
     #[must_use]
     pub fn device(mut self, device: bool) -> Self {
         self.device = device;
+        self
+    }
+
+    /// Whether the hosts have a second interface and a second RDMA device, `rxe1`, on a network of
+    /// their own. There, host N has the address `10.77.1.N`.
+    #[must_use]
+    pub fn second_network(mut self, is_present: bool) -> Self {
+        self.has_second_network = is_present;
         self
     }
 
@@ -170,6 +180,9 @@ impl Builder {
         if self.hosts == 0 || self.hosts > HOSTS_MAX {
             bail!("the number of hosts must be between 1 and {HOSTS_MAX}, but is {}", self.hosts);
         }
+        if self.has_second_network && self.hosts == 1 {
+            bail!("a second network needs at least two hosts");
+        }
         if let Some(Pmem::Volatile { mebibytes } | Pmem::Kept { mebibytes, .. }) = &self.pmem
             && (*mebibytes == 0 || mebibytes % 16 != 0)
         {
@@ -201,10 +214,13 @@ impl Builder {
         let prefix = format!("{DIRECTORY_PREFIX}{}-", std::process::id());
         let root = tempfile::Builder::new().prefix(&prefix).tempdir()?;
 
-        let switch = match self.hosts {
-            1 => None,
-            hosts => Some(Switch::start(root.path(), hosts, self.seed)?),
-        };
+        let networks = if self.hosts == 1 { 0 } else { 1 + u16::from(self.has_second_network) };
+        let mut switches = Vec::new();
+        for network in 0..networks {
+            let directory = root.path().join(network.to_string());
+            fs::create_dir(&directory)?;
+            switches.push(Switch::start(&directory, self.hosts, self.seed)?);
+        }
 
         let share = root.path().join("share");
         fs::create_dir(&share)?;
@@ -222,7 +238,7 @@ impl Builder {
 
         let shared =
             Shared { builder: self, kernel, accelerator, share, initramfs, _directory: root };
-        let lab = Lab { hosts, switch, shared };
+        let lab = Lab { hosts, switches, shared };
         lab.boot(&lab.hosts.iter().collect::<Vec<_>>())?;
         Ok(lab)
     }
@@ -250,6 +266,7 @@ impl Builder {
     fn fill_share(&self, share: &Path, kernel: &Kernel) -> Result<()> {
         let setup = Setup {
             hosts: self.hosts,
+            has_second_network: self.has_second_network,
             device: self.device,
             disk: self.disk_mebibytes > 0,
             pmem: self.pmem.as_ref().map(|pmem| matches!(pmem, Pmem::Kept { .. })),
@@ -317,7 +334,7 @@ struct Shared {
 #[derive(Debug)]
 pub struct Lab {
     hosts: Vec<Host>,
-    switch: Option<Switch>,
+    switches: Vec<Switch>,
     shared: Shared,
 }
 
@@ -343,7 +360,13 @@ impl Lab {
     /// If there is only one host.
     #[must_use]
     pub fn network(&self) -> &Switch {
-        self.switch.as_ref().expect("a lab with only one host has no network")
+        self.switches.first().expect("a lab with only one host has no network")
+    }
+
+    /// All networks between the hosts.
+    #[must_use]
+    pub fn networks(&self) -> &[Switch] {
+        &self.switches
     }
 
     /// How the guests are virtualized.
@@ -380,7 +403,7 @@ impl Lab {
     fn boot(&self, hosts: &[&Host]) -> Result<()> {
         let mut listeners = Vec::new();
         for host in hosts {
-            listeners.push(host.power_on(&self.shared, self.switch.as_ref())?);
+            listeners.push(host.power_on(&self.shared, &self.switches)?);
         }
 
         let deadline = Instant::now() + BOOT_TIMEOUT;
@@ -409,7 +432,7 @@ impl Lab {
                 )));
             }
             retries += 1;
-            listener = host.power_on(&self.shared, self.switch.as_ref())?;
+            listener = host.power_on(&self.shared, &self.switches)?;
         }
         Ok(())
     }
@@ -495,15 +518,15 @@ impl Host {
         self.guest.lock()
     }
 
-    fn power_on(&self, shared: &Shared, switch: Option<&Switch>) -> Result<UnixListener> {
+    fn power_on(&self, shared: &Shared, switches: &[Switch]) -> Result<UnixListener> {
         // Left by the previous boot.
         let _ = fs::remove_file(&self.control);
         let listener = UnixListener::bind(&self.control).context(
             "cannot create the socket that controls the virtual machine (check that TMPDIR is \
              writable, and that its path is short enough for a Unix socket)",
         )?;
-        let network = switch.map(|switch| switch.sockets(self.number));
-        if let Some((own, _)) = &network {
+        let networks = Vec::from_iter(switches.iter().map(|switch| switch.sockets(self.number)));
+        for (own, _) in &networks {
             let _ = fs::remove_file(own);
         }
 
@@ -521,7 +544,7 @@ impl Host {
             control: &self.control,
             disk: self.disk.as_deref(),
             pmem: self.pmem.as_ref(),
-            network,
+            networks,
             mtu: MTU,
             forwards: &self.forwards,
         };

@@ -61,16 +61,16 @@ pub(crate) struct Parts<'a> {
     pub(crate) control: &'a Path,
     pub(crate) disk: Option<&'a Path>,
     pub(crate) pmem: Option<&'a Pmem>,
-    /// The paths of the machine's socket and the switch's socket.
-    pub(crate) network: Option<(PathBuf, PathBuf)>,
+    /// For each network, the paths of the machine's socket and the switch's socket.
+    pub(crate) networks: Vec<(PathBuf, PathBuf)>,
     pub(crate) mtu: u32,
     /// Port on the host's loopback interface, and port in the guest.
     pub(crate) forwards: &'a [(u16, u16)],
 }
 
-/// The MAC address prefixes for the interface to the other hosts and for the interface that handles
+/// The MAC address prefixes for the interfaces to the other hosts and for the interface that handles
 /// forwarded ports. The last byte is the host number.
-pub(crate) const LAB_MAC: &str = "52:54:00:51:4c";
+pub(crate) const LAB_MACS: [&str; 2] = ["52:54:00:51:4c", "52:54:00:51:4d"];
 pub(crate) const FORWARD_MAC: &str = "52:54:00:51:46";
 
 impl Parts<'_> {
@@ -186,15 +186,16 @@ impl Parts<'_> {
     }
 
     fn add_network(&self, list: &mut Vec<OsString>) -> Result<()> {
-        if let Some((own, switch)) = &self.network {
+        for (index, (own, switch)) in self.networks.iter().enumerate() {
             let own = escaped(own)?;
             let switch = escaped(switch)?;
             let local = format!("local.type=unix,local.path={own}");
             let remote = format!("remote.type=unix,remote.path={switch}");
-            add(list, &["-netdev", &format!("dgram,id=lab0,{local},{remote}")]);
-            let mac = format!("{LAB_MAC}:{:02x}", self.host);
+            add(list, &["-netdev", &format!("dgram,id=lab{index},{local},{remote}")]);
+            let mac = format!("{}:{:02x}", LAB_MACS[index], self.host);
             let mtu = self.mtu;
-            let device = format!("virtio-net-pci,romfile=,netdev=lab0,mac={mac},host_mtu={mtu}");
+            let device =
+                format!("virtio-net-pci,romfile=,netdev=lab{index},mac={mac},host_mtu={mtu}");
             add(list, &["-device", &device]);
         }
 
@@ -472,7 +473,7 @@ mod tests {
             control: Path::new("/l/control"),
             disk: None,
             pmem: Some(&pmem),
-            network: None,
+            networks: Vec::new(),
             mtu: 4500,
             forwards: &[(9000, 7000)],
         };

@@ -127,6 +127,10 @@ struct Options {
     /// Add a temporary disk of this size to each machine, mounted at /quorate/disk.
     #[arg(long, value_name = "SIZE", value_parser = mebibytes)]
     disk: Option<u32>,
+    /// Connect the machines with a second network, 10.77.1.0/24, on which each has the RDMA device
+    /// rxe1.
+    #[arg(long)]
+    second_network: bool,
     /// Memory per machine.
     #[arg(long, value_name = "SIZE", default_value = "2G", value_parser = mebibytes)]
     memory: u32,

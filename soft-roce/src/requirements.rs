@@ -13,13 +13,14 @@ pub const EMULATOR: &str = "qemu-system-x86_64";
 const MANAGERS: [(&str, &str); 3] = [("apt-get", "install"), ("dnf", "install"), ("pacman", "-S")];
 
 /// Each required binary or file, with the package that provides it for each of the [`MANAGERS`].
-const REQUIRED: [(&str, [&str; 3]); 12] = [
+const REQUIRED: [(&str, [&str; 3]); 13] = [
     (EMULATOR, ["qemu-system-x86"; 3]),
     ("busybox", ["busybox-static", "busybox", "busybox"]),
     ("setpriv", ["util-linux"; 3]),
     ("depmod", ["kmod"; 3]),
     ("modprobe", ["kmod"; 3]),
     ("xz", ["xz-utils", "xz", "xz"]),
+    ("zstd", ["zstd"; 3]),
     ("ip", ["iproute2", "iproute", "iproute2"]),
     ("rdma", ["iproute2", "iproute", "iproute2"]),
     ("ss", ["iproute2", "iproute", "iproute2"]),

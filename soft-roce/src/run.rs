@@ -24,6 +24,8 @@ pub(crate) const INTERRUPTED: u8 = 130;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a guest may take to write its cached changes to the host.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(240);
+/// Lengthens Quorate's default timeouts, because a guest is slow and shares its host's CPUs.
+const TIMEOUT_FACTOR: u32 = 10;
 
 pub(crate) fn run(args: &RunArgs) -> Result<ExitCode> {
     let options = &args.options;
@@ -32,6 +34,7 @@ pub(crate) fn run(args: &RunArgs) -> Result<ExitCode> {
         || options.pmem.is_some()
         || options.pmem_file.is_some()
         || options.disk.is_some()
+        || options.second_network
         || options.require_rdma.is_some();
 
     match args.place {
@@ -165,9 +168,11 @@ impl Caller {
 
     pub(crate) fn program(&self, command: &[String], host: &Host) -> Result<Program> {
         let ready = host.ready()?;
+        // The caller's own value comes later, and so takes precedence.
+        let slow_host = ("QUORATE_TIMEOUT_FACTOR".into(), TIMEOUT_FACTOR.to_string());
         let program = Program {
             argv: command.to_vec(),
-            environment: self.environment.clone(),
+            environment: [&[slow_host], &self.environment[..]].concat(),
             directory: Some(self.directory.clone()),
         };
         Ok(program
@@ -329,6 +334,7 @@ pub(crate) fn builder(options: &Options, hosts: u16) -> Result<Builder> {
         .hosts(hosts)
         .memory_mebibytes(options.memory)
         .cpus(options.cpus)
+        .second_network(options.second_network)
         .disk_mebibytes(options.disk.unwrap_or(0));
 
     builder = match (options.pmem, &options.pmem_file) {

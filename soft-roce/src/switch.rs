@@ -5,7 +5,7 @@
 //! sockets in the lab's directory, so no frame ever leaves the host. A full socket blocks the
 //! sender, which means that frames are only lost when we inject a fault.
 
-use crate::frame::{Class, class, receiver};
+use crate::frame::{Class, class, receiver, traffic_class};
 use crate::nak;
 use anyhow::{Context, Result};
 use parking_lot::{Mutex, MutexGuard};
@@ -102,6 +102,7 @@ struct Table {
     counts: BTreeMap<Direction, Count>,
     /// Directions whose next acknowledgement becomes a NAK.
     nak_next: BTreeSet<Direction>,
+    traffic_classes: BTreeSet<u8>,
 }
 
 impl Table {
@@ -215,6 +216,11 @@ impl Switch {
         table.nak_next.clear();
     }
 
+    /// Returns the traffic classes of the RoCE v2 frames that were forwarded since the last call.
+    pub fn take_traffic_classes(&self) -> BTreeSet<u8> {
+        std::mem::take(&mut self.table().traffic_classes)
+    }
+
     /// Counters of the frames from host `from` to host `to`.
     #[must_use]
     pub fn count(&self, from: u16, to: u16) -> Count {
@@ -312,6 +318,7 @@ impl Worker {
             }
 
             count.forwarded(class, frame.len());
+            table.traffic_classes.extend(traffic_class(frame).filter(|_| class == Class::Rdma));
             let make_nak = table.nak_next.contains(&(from, to));
             let nak = if make_nak { nak::to_nak(frame) } else { None };
             if nak.is_some() {

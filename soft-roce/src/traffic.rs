@@ -6,7 +6,7 @@
 
 use crate::Requirement;
 use anyhow::{Context, Result};
-use quorate_soft_roce::{Lab, agent};
+use quorate_soft_roce::{Host, Lab, agent};
 use std::fmt;
 use std::time::Duration;
 
@@ -34,8 +34,10 @@ impl Packets {
 
         let mut packets = Self::default();
         for from in lab.hosts() {
-            for to in lab.hosts() {
-                let count = lab.network().count(from.number(), to.number());
+            let counts = |to: &Host| {
+                Vec::from_iter(lab.networks().iter().map(|it| it.count(from.number(), to.number())))
+            };
+            for count in lab.hosts().iter().flat_map(counts) {
                 packets.rdma += count.rdma_frames;
                 packets.rdma_dropped += count.lost_rdma_frames;
                 packets.tcp += count.tcp_frames;

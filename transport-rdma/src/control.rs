@@ -63,13 +63,15 @@ pub(crate) struct ControlConnector {
     accept: Waker,
 }
 
+type Binding = Task<io::Result<(Acceptor, Invitation)>>;
+
 /// How the control channel reaches a peer in one epoch of the data channel.
 #[derive(Debug)]
 enum Route {
     /// Over TCP until the epoch ends.
     Tcp,
     /// We are the listening end, and the listener is being created.
-    Binding(Task<io::Result<(Acceptor, Invitation)>>),
+    Binding(Binding),
     Listening(Acceptor, Invitation),
     /// We are the dialing end, and are waiting for the invitation. If it has not arrived by this
     /// deadline, we use TCP until it does.
@@ -335,16 +337,18 @@ impl RdmaTransport {
 
     fn on_data_up(&mut self, peer: NodeId, now: Instant) {
         let Some(index) = self.peer_index(peer) else { return };
-        if self.peers[index].link().is_none() {
+        let Some(link) = self.peers[index].link() else {
             if self.peers[index].tcp_policy == TcpPolicy::Allowed {
                 self.tcp.connector_mut().set_route(peer, Route::Tcp);
             }
-        } else if self.local > peer {
+            return;
+        };
+        if self.local > peer {
             // The invitation may have arrived in this poll.
             let route = self.tcp.connector_mut().routes.entry(peer);
             route.or_insert(Route::Uninvited(now + HOST_TIMEOUT));
         } else {
-            match self.start_binding() {
+            match self.start_binding(link.address) {
                 Ok(task) => self.tcp.connector_mut().set_route(peer, Route::Binding(task)),
                 Err(error) => self.decline(index, &error.to_string()),
             }
@@ -385,23 +389,15 @@ impl RdmaTransport {
         if uses_rdma {
             tracing::info!(peer = peer.0, "control channel uses RDMA");
             self.peers[index].last_error.clear();
-        } else if self.tcp.stream(peer, Channel::Control).is_some() && !self.is_iwarp() {
+        } else if self.tcp.stream(peer, Channel::Control).is_some() && !self.is_iwarp(peer) {
             self.count_fallback(index);
         }
     }
 
-    fn start_binding(&mut self) -> Result<Task<io::Result<(Acceptor, Invitation)>>, SetupError> {
-        let open = self
-            .hardware
-            .get()
-            .ok_or_else(|| SetupError::NoDevice(self.hardware.reason_of_loss()))?;
-        let adapter = Arc::clone(&open.adapter);
+    fn start_binding(&self, address: IpAddr) -> Result<Binding, SetupError> {
         let endpoint = self.tcp.connector().endpoint.clone();
         self.tasks.start(move || {
             let token = (u128::from(nonce()?) << 64 | u128::from(nonce()?)).to_le_bytes();
-            // This first listener only serves to find a working address on the device. The listener
-            // that accepts streams must belong to the endpoint, which reopens it after a failure.
-            let address = adapter.listen().map_err(io::Error::other)?.local_addr().ip();
             let acceptor = endpoint.listen((address, 0).into()).map_err(io::Error::other)?;
             let invitation = Invitation { address: acceptor.local_addr(), token };
             Ok((acceptor, invitation))

@@ -2,10 +2,12 @@
 //! cover devices, ports, GIDs, limits and fencing.
 
 use crate::fence_test::{self, Fence};
+use crate::setup::probe::{Shape, Shapes};
 use crate::{Adapter, AdapterOptions, STAGING_BYTES, connected, setup::negotiation};
 use quorate_ffi::memory::SharedMemory;
 use quorate_ffi::verbs::{Access, Gid, Library, PortState, VerbsError, memlock_limit};
 use quorate_transport::{Transport, conformance};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// Number of rounds in the fence test.
@@ -15,6 +17,12 @@ const FENCE_TEST_BYTES: usize = 64 << 10;
 /// How much memory a replica pins with default settings and two peers: one ring per peer, plus the
 /// staging memory.
 const PINNED_BYTES: usize = 2 * (16 << 20) + STAGING_BYTES;
+
+/// A major and a minor version of rdma-core.
+type Release = (u32, u32);
+/// The releases in which a provider sends wrong bytes for a shape of request.
+const FAULTY_PROVIDERS: [(&str, RangeInclusive<Release>, Shape); 2] =
+    [("mana", (53, 0)..=(60, 0), Shape::Gathered), ("bnxt_re", (47, 0)..=(56, 0), Shape::Inline)];
 
 /// The result of one check.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -67,7 +75,10 @@ pub fn diagnose(only: Option<&str>, thoroughly: bool) -> Diagnosis {
 #[must_use]
 pub fn diagnose_with(library: &Library, only: Option<&str>, thoroughly: bool) -> Diagnosis {
     let mut found = Diagnosis::default();
-    found.good("libibverbs is installed".into());
+    found.good(match library.release() {
+        Some((major, minor)) => format!("libibverbs is installed, from rdma-core {major}.{minor}"),
+        None => "libibverbs is installed".into(),
+    });
 
     let names = match only.map_or_else(|| library.device_names(), |name| Ok(vec![name.into()])) {
         Ok(names) => names,
@@ -87,14 +98,18 @@ pub fn diagnose_with(library: &Library, only: Option<&str>, thoroughly: bool) ->
     found
 }
 
-/// Describes the device, port and address that a transport with these options would select.
+/// Describes the devices, ports and addresses that a transport with these options would choose
+/// from, best first.
 ///
 /// # Errors
 /// Returns a [`VerbsError`] if there is nothing to select. The transport would then fail to start
 /// or fall back to TCP.
 pub fn selection(options: &AdapterOptions) -> Result<String, VerbsError> {
-    let adapter = Adapter::open(&Library::load()?, options)?;
-    Ok(format!("{} {}", adapter.device().name(), selected(&adapter)?))
+    let mut addresses = crate::local_addresses(&Library::load()?, options)?;
+    addresses.dedup_by(|one, other| (&one.device, one.port) == (&other.device, other.port));
+    let texts =
+        addresses.iter().map(|it| format!("{} port {}, address {}", it.device, it.port, it.ip));
+    Ok(Vec::from_iter(texts).join("; "))
 }
 
 fn selected(adapter: &Adapter) -> Result<String, VerbsError> {
@@ -112,11 +127,16 @@ fn device(
     let options = AdapterOptions { device: Some(name.to_owned()), ..AdapterOptions::default() };
     let adapter = Arc::new(Adapter::open(library, &options)?);
     let limits = adapter.device().limits()?;
+    let provider = adapter.device().provider();
 
     found.good(format!(
-        "{name}: {} port(s), up to {} requests per queue and {} scatter/gather entries per request",
+        "{name}: provider {provider}, {} port(s), up to {} requests per queue and {} \
+         scatter/gather entries per request",
         limits.ports, limits.queue_depth, limits.pieces
     ));
+    if let Some(fault) = library.release().and_then(|release| known_fault(&provider, release)) {
+        found.bad(format!("{name}: {fault}"));
+    }
 
     let gids = adapter.device().gids()?;
     for number in 1..=limits.ports {
@@ -190,6 +210,18 @@ fn device(
     Ok(passes)
 }
 
+fn known_fault(provider: &str, release: Release) -> Option<String> {
+    let mut faults = FAULTY_PROVIDERS.iter();
+    let (_, releases, shape) = faults.find(|it| it.0 == provider && it.1.contains(&release))?;
+    let ((first, _), (last, _)) = (releases.start(), releases.end());
+    Some(format!(
+        "the {provider} provider of rdma-core {first}.0 to {last}.0 mishandles {}, unless your \
+         distribution has patched it. Replicas avoid them if their probe shows that, which is \
+         slower, so upgrade rdma-core",
+        shape.name()
+    ))
+}
+
 /// Runs the conformance suite on the device, and returns whether it passes.
 fn conformance(
     library: &Library,
@@ -235,8 +267,15 @@ fn pin(adapter: &Adapter, name: &str, found: &mut Diagnosis) -> Result<(), Verbs
 
 /// Connects the device to itself the same way two replicas connect. Returns whether that worked.
 fn connect(adapter: &Arc<Adapter>, name: &str, found: &mut Diagnosis) -> bool {
-    let tested = negotiation::self_test(adapter).and_then(|()| {
-        let (pair, _queue) = adapter.queue_pair()?;
+    let tested = negotiation::self_test(adapter, Shapes::ALL).and_then(|shapes| {
+        if !shapes.gathered {
+            found.bad(format!(
+                "{name}: the driver mishandles {}. Replicas avoid them, which is slower, so \
+                 upgrade rdma-core",
+                Shape::Gathered.name()
+            ));
+        }
+        let (pair, _queue) = adapter.queue_pair_for(shapes)?;
         Ok(pair.depths())
     });
     let works = tested.is_ok();
@@ -277,4 +316,17 @@ fn fence(
         found.bad(format!("{text}. Do not use passive followers on this device"));
     }
     Ok(passes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn faulty_releases_are_known() {
+        let is_faulty = |provider, release| known_fault(provider, release).is_some();
+        assert!(is_faulty("mana", (56, 1)) && is_faulty("bnxt_re", (50, 0)));
+        assert!(!is_faulty("mana", (61, 0)) && !is_faulty("bnxt_re", (56, 1)));
+        assert!(!is_faulty("mlx5", (56, 1)));
+    }
 }

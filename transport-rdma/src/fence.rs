@@ -21,13 +21,16 @@
 //! or reopens the device. If both steps fail, the peer is not fenced, and a replica that relies on
 //! the fence stops.
 //!
+//! A peer moves to another device only between connections. The reaper deregisters its grants on
+//! the old device, and every fence waits for that too.
+//!
 //! A connection that is still being set up has no grant for the epoch, and its peer writes nothing
 //! but the probe that tests the connection. Its queue pair may therefore safely outlive the epoch
 //! on the thread that is connecting it.
 
 use crate::link::{Cause, Failure};
 use crate::peer::DataChannel;
-use crate::regions::{GrantState, RevokeError};
+use crate::regions::{GrantState, Regions, RevokeError};
 use crate::setup::handshake::Message;
 use crate::setup::tasks::Task;
 use crate::staging::Holdings;
@@ -36,12 +39,14 @@ use quorate_consensus::NodeId;
 use quorate_ffi::verbs::{MemoryRegion, VerbsError};
 use quorate_transport::{Channel, Event, RegionError, RegionId, Transport};
 
-/// A connection that the reaper is destroying.
+/// A connection that the reaper is destroying, or registrations that it is removing.
 #[derive(Debug)]
 pub(crate) struct Closing {
     pub(crate) peer: NodeId,
     destroyed: Task<Result<(), VerbsError>>,
-    /// Staging chunks that the device may still read.
+    on_error: fn(&mut Regions, NodeId, &VerbsError),
+    /// The index of a device, and the staging chunks that it may still read.
+    pub(crate) device: usize,
     pub(crate) holdings: Holdings,
 }
 
@@ -57,31 +62,42 @@ impl RdmaTransport {
             peer.staged_bytes += link.staged_bytes;
             let holdings = link.take_holdings();
             let destroyed = self.reaper.run(move || link.close());
-            self.closing.push(Closing { peer: id, destroyed, holdings });
+            let (on_error, device) = (on_pair_not_destroyed, peer.device);
+            self.closing.push(Closing { peer: id, destroyed, on_error, device, holdings });
         }
 
         if self.regions.relies_on_fence(id) {
             self.finish_closing(Some(id));
         }
         if let Err(error) = self.regions.end_epoch(id) {
-            self.on_region_not_deregistered(id, &error);
+            on_region_not_deregistered(&mut self.regions, id, &error);
         }
+    }
+
+    /// Removes registrations that no connection uses any more.
+    pub(crate) fn deregister_later(&mut self, peer: NodeId, regions: Vec<MemoryRegion>) {
+        let all = || regions.into_iter().map(MemoryRegion::deregister).fold(Ok(()), Result::and);
+        self.closing.push(Closing {
+            peer,
+            destroyed: self.reaper.run(all),
+            on_error: on_region_not_deregistered,
+            device: 0,
+            holdings: Holdings::default(),
+        });
     }
 
     /// Collects the results of connections that the reaper has destroyed. Blocks until those to the
     /// peer `fenced` are done.
     pub(crate) fn finish_closing(&mut self, fenced: Option<NodeId>) {
-        self.closing.retain_mut(|Closing { peer, destroyed, holdings }| {
+        self.closing.retain_mut(|Closing { peer, destroyed, on_error, device, holdings }| {
             let result =
                 if fenced == Some(*peer) { Some(destroyed.wait()) } else { destroyed.take() };
             let Some(result) = result else { return true };
-            if let Some(open) = self.hardware.get_mut() {
+            if let Some(open) = self.hardware.get_mut(*device) {
                 holdings.release_all(&mut open.staging);
             }
             if let Err(error) = result {
-                tracing::error!(peer = peer.0, %error, "cannot destroy the queue pair of a closed RDMA connection. Check `dmesg` for \
-                     driver errors");
-                self.regions.pair_not_destroyed(*peer, &error);
+                on_error(&mut self.regions, *peer, &error);
             }
             false
         });
@@ -94,7 +110,8 @@ impl RdmaTransport {
         let uptime = uptime.unwrap_or_default();
         let id = self.peers[index].id;
         // A peer that has already ended the epoch won't respond, but that is not an RDMA failure.
-        let counts = failure.cause != Cause::Peer && !self.peer_has_disconnected(id);
+        let counts = failure.cause == Cause::Corruption
+            || failure.cause != Cause::Peer && !self.peer_has_disconnected(id);
         if failure.cause != Cause::Unreachable {
             // Notify the peer before destroying the queue pair. Otherwise the peer would mistake
             // the missing responses for a network failure and use TCP in its next epoch.
@@ -147,7 +164,7 @@ impl RdmaTransport {
         };
         match &self.peers[index].channel {
             // On iWARP, completions must not count as votes. See `ProofError::Iwarp`.
-            DataChannel::Rdma(_) if self.is_iwarp() => {
+            DataChannel::Rdma(_) if self.is_iwarp(peer) => {
                 return Err(RegionError::Lasting(region, peer));
             }
             DataChannel::Rdma(_) => {}
@@ -163,7 +180,7 @@ impl RdmaTransport {
         match replaced.map_or(Ok(()), MemoryRegion::deregister) {
             Ok(()) => self.register_grant(region, peer),
             Err(error) => {
-                self.on_region_not_deregistered(peer, &error);
+                on_region_not_deregistered(&mut self.regions, peer, &error);
                 self.fail_unfenced(index, &error);
                 Err(RegionError::Lasting(region, peer))
             }
@@ -198,7 +215,7 @@ impl RdmaTransport {
             Err(RevokeError::Missing) => Err(RegionError::Missing(region)),
             Err(RevokeError::Device(error)) => {
                 // Fence the peer by destroying its queue pair instead.
-                self.on_region_not_deregistered(peer, &error);
+                on_region_not_deregistered(&mut self.regions, peer, &error);
                 if let Some(index) = self.peer_index(peer) {
                     self.fail_unfenced(index, &error);
                 }
@@ -213,23 +230,14 @@ impl RdmaTransport {
     /// key of an earlier registration.
     fn deregistration_fences(&self, region: RegionId, peer: NodeId) -> bool {
         match self.regions.grant_state(region, peer) {
-            GrantState::Granted(_) => !self.is_iwarp(),
+            GrantState::Granted(_) => !self.is_iwarp(peer),
             GrantState::Denied | GrantState::Undecided => !self.regions.may_reuse_key(region, peer),
         }
     }
 
-    pub(crate) fn is_iwarp(&self) -> bool {
-        self.adapter().is_some_and(|adapter| adapter.device().is_iwarp())
-    }
-
-    fn on_region_not_deregistered(&mut self, peer: NodeId, error: &VerbsError) {
-        tracing::error!(
-            peer = peer.0,
-            %error,
-            "cannot revoke the peer's RDMA write access, so the link to this peer cannot use RDMA \
-             until this replica restarts"
-        );
-        self.regions.region_not_deregistered(peer, error);
+    pub(crate) fn is_iwarp(&self, peer: NodeId) -> bool {
+        let open = self.hardware.get(self.device_of(peer));
+        open.is_some_and(|open| open.adapter.device().is_iwarp())
     }
 
     fn fail_unfenced(&mut self, index: usize, error: &VerbsError) {
@@ -285,4 +293,23 @@ impl RdmaTransport {
             self.peers[index].grant_requests.push(region);
         }
     }
+}
+
+fn on_pair_not_destroyed(regions: &mut Regions, peer: NodeId, error: &VerbsError) {
+    tracing::error!(
+        peer = peer.0,
+        %error,
+        "cannot destroy the queue pair of a closed RDMA connection. Check `dmesg` for driver errors"
+    );
+    regions.pair_not_destroyed(peer, error);
+}
+
+fn on_region_not_deregistered(regions: &mut Regions, peer: NodeId, error: &VerbsError) {
+    tracing::error!(
+        peer = peer.0,
+        %error,
+        "cannot revoke the peer's RDMA write access, so the link to this peer cannot use RDMA \
+         until this replica restarts"
+    );
+    regions.region_not_deregistered(peer, error);
 }

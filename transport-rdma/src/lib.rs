@@ -63,6 +63,7 @@ pub use quorate_ffi::shm;
 pub use quorate_ffi::verbs;
 pub use send_queue::{SEND_QUEUE_BYTES_MAX, SEND_QUEUE_PIECES_MAX};
 pub use setup::adapter::{Adapter, AdapterOptions, STALL_TIMEOUT};
+pub use setup::selection::{LocalAddress, local_addresses};
 pub use staging::STAGING_BYTES;
 pub use statistics::Statistics;
 pub use transport::RdmaTransport;

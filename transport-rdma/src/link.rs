@@ -78,7 +78,7 @@ pub(crate) struct Failure {
 /// What failed. This determines which transport the next epoch starts with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cause {
-    /// The network or a device is not responding. The next epoch uses TCP.
+    /// The network or a device is not responding. The next epoch uses another path, or TCP.
     Unreachable,
     /// A request failed. If several connections in a row fail like this soon after they start, the
     /// next epoch uses TCP.
@@ -86,6 +86,9 @@ pub(crate) enum Cause {
     /// The peer's device rejected a write, perhaps because the peer revoked a grant. If many
     /// connections in a row fail like this soon after they start, the next epoch uses TCP.
     Rejected,
+    /// The peer's writes have arrived with wrong bytes. The next epoch uses simpler requests, or
+    /// else another path or TCP.
+    Corruption,
     /// The problem is the peer's process, not its device. The next epoch uses RDMA.
     Peer,
 }
@@ -186,7 +189,9 @@ impl Link {
         now: Instant,
     ) -> Self {
         grants.sort_by_key(|grant| grant.region);
-        let End { pair, connection, queue, mailbox, address, port, message_bytes, is_iwarp } = end;
+        let End {
+            pair, connection, queue, mailbox, address, port, message_bytes, is_iwarp, ..
+        } = end;
         Self {
             pair,
             _connection: connection,

@@ -15,5 +15,9 @@ pub(crate) const OWN_STATE: usize = 32;
 pub(crate) const PROBE: usize = 64;
 /// The probe is longer than a packet on any path, so it fails if the path drops full-size packets.
 pub(crate) const PROBE_BYTES: usize = 8192;
+/// Our own probe is sent from here.
+pub(crate) const PATTERN: usize = PROBE + PROBE_BYTES;
+/// What our probe has left in the peer's mailbox, as we last read it.
+pub(crate) const READ_BACK: usize = PATTERN + PROBE_BYTES;
 /// Size of a mailbox.
-pub(crate) const BYTES: usize = PROBE + PROBE_BYTES;
+pub(crate) const BYTES: usize = READ_BACK + PROBE_BYTES;

@@ -45,6 +45,8 @@ impl StartError {
                 | VerbsError::UnknownDevice { .. }
                 | VerbsError::PortDown { .. }
                 | VerbsError::NoAddress { .. }
+                | VerbsError::NoGuid { .. }
+                | VerbsError::NoConnectionManager(_)
         )
     }
 }

@@ -4,6 +4,7 @@ use crate::link::{Cause, Link};
 use crate::registration::Registered;
 use crate::setup::handshake::Attempt;
 use crate::setup::negotiation::Negotiation;
+use crate::setup::paths::Paths;
 use crate::setup::reaper::Reaped;
 use crate::setup::tasks::Task;
 use quorate_consensus::{Incarnation, NodeId};
@@ -24,6 +25,11 @@ const PENALTY_FAILURE: u32 = 2;
 const PENALTY_REJECTION: u32 = 1;
 /// A connection that lasts this long has not failed early, and resets the penalty.
 const STEADY_AFTER: Duration = Duration::from_secs(10);
+/// How long we remember a fault that the probe has missed.
+const SUSPICION: Duration = Duration::from_hours(1);
+/// How long a channel stays on TCP if even the simplest requests have such a fault. Another probe
+/// would pass again, and so only make the link flap. Each relapse quadruples this time.
+const REST_MIN: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(crate) struct Peer {
@@ -40,6 +46,15 @@ pub(crate) struct Peer {
     pub(crate) is_control_refused: bool,
     /// The newest attempt of this epoch that either end has started.
     pub(crate) attempt: Attempt,
+    /// Whether this epoch's wire version lets the two ends choose a path together.
+    pub(crate) exchanges_addresses: bool,
+    /// The index of the device that the peer's connection and its grants use.
+    pub(crate) device: usize,
+    pub(crate) paths: Paths,
+    /// When a connection that had passed its probe last showed a fault of a driver.
+    suspected_at: Option<Instant>,
+    /// The end of the last rest on TCP, and its length.
+    rest: Option<(Instant, Duration)>,
     /// The peer's process that `penalty` applies to.
     process: Option<u64>,
     /// The penalty accumulated by consecutive connections that failed early.
@@ -104,6 +119,11 @@ impl Peer {
             tcp_policy: TcpPolicy::Unknown,
             is_control_refused: false,
             attempt: Attempt::FIRST,
+            exchanges_addresses: false,
+            device: 0,
+            paths: Paths::default(),
+            suspected_at: None,
+            rest: None,
             process: None,
             penalty: 0,
             retry_after: RETRY_MIN,
@@ -122,9 +142,25 @@ impl Peer {
     /// RDMA too, so failures from before a restart say nothing about the network.
     pub(crate) fn on_process(&mut self, process: u64) {
         if self.process.replace(process) != Some(process) {
-            self.penalty = 0;
-            self.retry_after = RETRY_MIN;
+            (self.penalty, self.retry_after) = (0, RETRY_MIN);
+            (self.paths, self.suspected_at, self.rest) = Default::default();
         }
+    }
+
+    /// Whether connections must use only the simplest requests.
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.suspected_at.is_some_and(|at| at.elapsed() < SUSPICION)
+    }
+
+    /// Returns why RDMA must not be retried yet. A link that may not use TCP has nothing to lose.
+    pub(crate) fn reason_to_rest(&self) -> Option<String> {
+        let is_resting = self.rest.is_some_and(|(end, _)| Instant::now() < end);
+        (is_resting && self.tcp_policy != TcpPolicy::Forbidden).then(|| self.last_error.clone())
+    }
+
+    #[cfg(test)]
+    pub(crate) fn end_rest(&mut self) -> Option<Duration> {
+        self.rest.as_mut().map(|rest| std::mem::replace(rest, (Instant::now(), rest.1)).1)
     }
 
     /// Whether the next epoch starts over TCP.
@@ -133,7 +169,7 @@ impl Peer {
     }
 
     /// Records that an RDMA connection could not be set up, or that the network broke it after
-    /// `uptime`. The next epoch uses TCP.
+    /// `uptime`. The next epoch uses another path or TCP.
     pub(crate) fn rdma_failed(&mut self, reason: &str, uptime: Duration) {
         self.connection_failed(Cause::Unreachable, uptime);
         reason.clone_into(&mut self.last_error);
@@ -145,12 +181,29 @@ impl Peer {
             self.penalty = 0;
             self.retry_after = RETRY_MIN;
         }
+        let was_suspect = self.is_suspect();
         self.penalty += match cause {
             Cause::Unreachable => PENALTY_MAX,
-            Cause::Request => PENALTY_FAILURE,
+            Cause::Corruption if was_suspect => PENALTY_MAX,
+            Cause::Request | Cause::Corruption => PENALTY_FAILURE,
             Cause::Rejected => PENALTY_REJECTION,
             Cause::Peer => 0,
         };
+
+        let is_repeated = cause == Cause::Request && self.penalty > PENALTY_FAILURE;
+        if cause == Cause::Corruption || is_repeated {
+            let now = Instant::now();
+            self.suspected_at = Some(now);
+            if !was_suspect {
+                self.rest = None;
+            } else if self.avoids_rdma() {
+                let length = self.rest.map_or(REST_MIN, |(_, last)| SUSPICION.min(4 * last));
+                self.rest = Some((now + length, length));
+            }
+        }
+        if self.avoids_rdma() && self.paths.on_failure() {
+            self.penalty = 0;
+        }
     }
 
     /// Records that an RDMA connection closed after `uptime`. We may not have seen a failure,
@@ -159,6 +212,7 @@ impl Peer {
     pub(crate) fn on_closed(&mut self, uptime: Duration) {
         if uptime >= STEADY_AFTER {
             self.retry_after = RETRY_MIN;
+            self.paths.on_steady();
         }
     }
 
@@ -167,6 +221,7 @@ impl Peer {
     /// which on iWARP includes any flushed connection, gets one more try.
     pub(crate) fn rdma_works(&mut self) {
         self.penalty = self.penalty.min(PENALTY_MAX - PENALTY_FAILURE);
+        self.paths.on_proved();
     }
 
     pub(crate) fn retry_later(&mut self, now: Instant) {

@@ -280,11 +280,14 @@ impl Regions {
         result
     }
 
-    /// Removes and returns all registrations after the device was lost. Their keys are useless to
-    /// later connections, which belong to a different protection domain.
-    pub(crate) fn take_registrations(&mut self) -> Vec<MemoryRegion> {
+    /// Removes and returns the registrations on a device that was lost, or that their peer has
+    /// left. Their keys are useless to later connections, which belong to another protection domain.
+    pub(crate) fn take_registrations(
+        &mut self,
+        is_stale: impl Fn(NodeId, &MemoryRegion) -> bool,
+    ) -> Vec<MemoryRegion> {
         let rights = self.regions.values_mut().flat_map(|entry| &mut entry.rights);
-        rights.filter_map(|right| right.registered.take()).collect()
+        rights.filter_map(|right| right.registered.take_if(|it| is_stale(right.peer, it))).collect()
     }
 
     /// The grants to include in a connection offer.
@@ -363,8 +366,8 @@ impl Regions {
         self.panic_if_no_fence_held(peer);
     }
 
-    /// Allows RDMA again for peers that we failed to fence. Call this after switching to a new
-    /// protection domain, in which the old keys are invalid.
+    /// Allows RDMA again for peers that we failed to fence. Call this after closing all devices,
+    /// because the old keys are invalid in a new protection domain.
     pub(crate) fn forget_failed_fences(&mut self) {
         self.unfenced.clear();
     }

@@ -22,7 +22,7 @@ impl RdmaTransport {
     /// Returns a closure that registers all of `peer`'s grants, or `None` if there is nothing to
     /// register or no device.
     fn registration(&self, peer: NodeId) -> Option<impl FnOnce() -> Registered + use<>> {
-        let domain = self.hardware.domain()?.clone();
+        let domain = self.hardware.get(self.device_of(peer))?.adapter.domain().clone();
         let regions = self.regions.unregistered(peer);
         if regions.is_empty() {
             return None;

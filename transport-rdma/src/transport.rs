@@ -5,7 +5,7 @@ mod device;
 
 use crate::control::{ControlConnector, task_waker};
 use crate::fence::Closing;
-use crate::link::{Link, Shared};
+use crate::link::{Cause, Failure, Link, Shared};
 use crate::peer::{DataChannel, Peer, TcpPolicy};
 use crate::regions::{Lent, Regions};
 use crate::send_queue::SEND_QUEUE_BYTES_MAX;
@@ -161,24 +161,8 @@ impl RdmaTransport {
             copies: BytesMut::new(),
         };
 
-        transport.watch_device().map_err(BindError::Poll)?;
-        if let Some(Err(error)) = transport.adapter().map(Adapter::listen) {
-            if transport.is_required {
-                return Err(StartError::Required(Box::new(error.into())));
-            }
-            tracing::warn!(
-                %error,
-                "RDMA is configured but unavailable, so replication uses TCP for now"
-            );
-        }
+        transport.watch_device(0).map_err(BindError::Poll)?;
         Ok(transport)
-    }
-
-    /// Makes `park` return on completions and device events.
-    fn watch_device(&self) -> io::Result<()> {
-        let Some(adapter) = self.adapter() else { return Ok(()) };
-        self.tcp.watch(adapter.channel())?;
-        self.tcp.watch(adapter.device())
     }
 
     /// The address that the transport listens on. If the options asked for port 0, this has the
@@ -200,7 +184,7 @@ impl RdmaTransport {
     /// Counters of the RDMA connections.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
-        let staged = self.hardware.get().map_or(0, |open| open.staging.copied);
+        let staged = self.hardware.open_devices().map(|open| open.staging.copied).sum::<u64>();
         Statistics { staged_bytes: self.statistics.staged_bytes + staged, ..self.statistics }
     }
 
@@ -211,10 +195,21 @@ impl RdmaTransport {
         self.tcp.statistics()
     }
 
-    /// The device in use, or `None` while there is none.
+    /// The first open device, or `None` while there is none.
     #[must_use]
     pub fn adapter(&self) -> Option<&Adapter> {
-        self.hardware.get().map(|open| &*open.adapter)
+        self.hardware.open_devices().next().map(|open| &*open.adapter)
+    }
+
+    /// The index of the device that the grants of `peer` are registered with.
+    pub(crate) fn device_of(&self, peer: NodeId) -> usize {
+        self.peer_index(peer).map_or(0, |index| self.peers[index].device)
+    }
+
+    /// Adds the name of a peer's device and that of its provider to `reason`.
+    pub(crate) fn on_device(&self, index: usize, reason: impl std::fmt::Display) -> String {
+        let slot = &self.hardware.slots[self.peers[index].device];
+        format!("RDMA device {} (provider {}): {reason}", slot.name, slot.provider)
     }
 
     pub(crate) fn count_fallback(&mut self, index: usize) {
@@ -231,7 +226,8 @@ impl RdmaTransport {
     fn turn_links(&mut self, now: Option<Instant>, events: &mut Vec<Event>) -> bool {
         let mut ends_park = false;
         for index in 0..self.peers.len() {
-            let Some(Open { staging, .. }) = self.hardware.get_mut() else { break };
+            let device = self.peers[index].device;
+            let Some(Open { staging, .. }) = self.hardware.get_mut(device) else { continue };
             let mut shared =
                 Shared { staging, links: self.peers.len(), statistics: &mut self.statistics };
             let peer = &mut self.peers[index];
@@ -284,7 +280,6 @@ impl RdmaTransport {
         let had_input = self.process_side_messages(now, events) || had_events;
         self.process_device_events(now);
         self.finish_closing(None);
-        self.reopen_device(now);
         self.negotiate(now, events);
         self.route_messages(&events[first_event..], now);
         self.turn_links(Some(now), events);
@@ -310,7 +305,8 @@ impl RdmaTransport {
     #[inline(never)]
     fn flush_all(&mut self) {
         for index in 0..self.peers.len() {
-            let Some(Open { staging, .. }) = self.hardware.get_mut() else { break };
+            let device = self.peers[index].device;
+            let Some(Open { staging, .. }) = self.hardware.get_mut(device) else { continue };
             let mut shared =
                 Shared { staging, links: self.peers.len(), statistics: &mut self.statistics };
             let Some(link) = self.peers[index].link_mut() else { continue };
@@ -376,7 +372,7 @@ impl RdmaTransport {
             DataChannel::Rdma(link) => Some(link.next_deadline(self.stall_timeout)),
             DataChannel::Tcp(None) => peer.retry_at,
         });
-        deadlines.chain(self.hardware.retry_at()).chain(self.tcp.connector().next_deadline()).min()
+        deadlines.chain(self.tcp.connector().next_deadline()).min()
     }
 }
 
@@ -574,8 +570,8 @@ impl Transport for RdmaTransport {
         self.answer_grant_requests();
 
         loop {
-            if let Some(adapter) = self.adapter() {
-                adapter.channel().drain();
+            for open in self.hardware.open_devices() {
+                open.adapter.channel().drain();
             }
             let armed_at = Instant::now();
             self.arm(armed_at);
@@ -627,6 +623,15 @@ impl Transport for RdmaTransport {
         self.full_poll = true;
     }
 
+    fn report_corruption(&mut self, peer: NodeId, what: &str) {
+        if let Some(index) = self.peer_index(peer).filter(|at| self.peers[*at].link().is_some()) {
+            let advice = "Upgrade rdma-core and the NIC's firmware on both hosts";
+            let reason = self.on_device(index, format_args!("{what}. {advice}"));
+            tracing::warn!(peer = peer.0, reason, "the peer's RDMA writes arrive with wrong bytes");
+            self.fail(index, &Failure { reason, cause: Cause::Corruption });
+        }
+    }
+
     fn set_cluster(&mut self, cluster: u64, recovered_from: Option<u64>) {
         self.tcp.set_cluster(cluster, recovered_from);
         self.full_poll = true;
@@ -668,13 +673,16 @@ impl Transport for RdmaTransport {
             tcp.last_error
         };
 
+        let slot = self.hardware.slots.get(entry.device);
         LinkStatus {
             control_up,
             data_up: entry.announced && !matches!(entry.channel, DataChannel::Down),
             transport: if link.is_some() { self.transport_name } else { "tcp" },
             control_transport: if messages_use_rdma { self.transport_name } else { "tcp" },
             configured_transport: self.transport_name,
-            control_may_differ: self.is_iwarp(),
+            control_may_differ: self.is_iwarp(peer),
+            device: slot.map(|slot| slot.name.clone()).unwrap_or_default(),
+            provider: slot.map(|slot| slot.provider.clone()).unwrap_or_default(),
             encrypted: tcp.encrypted && link.is_none(),
             fallbacks: entry.fallbacks,
             queued_bytes: tcp.queued_bytes + link.map_or(0, Link::queued_bytes),

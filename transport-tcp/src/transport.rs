@@ -123,7 +123,8 @@ pub struct StreamTransport<C: ?Sized> {
     /// Random number that distinguishes this process from others with the same replica ID.
     pub(crate) process: u64,
     pub(crate) cluster: u64,
-    pub(crate) versions: WireVersions,
+    #[doc(hidden)]
+    pub versions: WireVersions,
     pub(crate) secret: Option<Secret>,
     pub(crate) tls: Option<Tls>,
     pub(crate) recoveries: Recoveries,

@@ -300,6 +300,12 @@ pub struct LinkStatus {
     /// devices, because the operator has nothing to fix there.
     #[cfg_attr(feature = "serde", serde(default))]
     pub control_may_differ: bool,
+    /// The RDMA device that the link uses, or has last tried. Empty if there is none.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub device: String,
+    /// That device's user space driver, such as `mlx5`.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub provider: String,
     /// The wire version that both ends have agreed on. `None` while the link is down, and if the
     /// transport doesn't negotiate one.
     #[cfg_attr(feature = "serde", serde(default))]
@@ -579,6 +585,10 @@ pub trait Transport: Send {
     /// Closes both channels to `peer` after a protocol error, and rebuilds them after the usual
     /// backoff. [`Event::LinkDown`] follows.
     fn reset(&mut self, peer: NodeId, reason: &str);
+
+    /// Tells the transport that writes from `peer` have arrived with wrong bytes, or not at all. If
+    /// it can send them another way, it ends the data channel's epoch to do so.
+    fn report_corruption(&mut self, _peer: NodeId, _what: &str) {}
 
     /// Sets the cluster ID, which must not be 0. From now on the transport rejects members of other
     /// clusters in its handshake, if it has one. Peers without a cluster ID are accepted.

@@ -24,7 +24,7 @@ use crate::integrity::{word32, word64};
 use crate::{OpNumber, PostError, RegionId, Signaling, Transport};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{
-    Ballot, Buggify, Incarnation, NodeId, Row, RowFlags, Slot, Versions, checksum,
+    Ballot, Buggify, Incarnation, Nanos, NodeId, Row, RowFlags, Slot, Versions, checksum,
 };
 
 /// The size of a row, and of the region [`RegionId::row`].
@@ -35,6 +35,11 @@ pub const VOTE_BYTES: usize = 96;
 const LOW_HALVES: usize = 8;
 const HIGH_HALVES: usize = 112;
 const VERSIONS: usize = 120;
+/// A row is rarely torn at a moment that doesn't depend on its write, so we audit it by the clock.
+const AUDIT_INTERVAL: Nanos = Nanos::from_millis(5);
+/// An audit that finds a new invalid row adds this much suspicion, and a new valid one takes 1 off.
+const SUSPICION_PER_ROW: u32 = 4;
+const SUSPICION_MAX: u32 = 6 * SUSPICION_PER_ROW;
 
 /// Publishes this replica's row to one peer.
 #[derive(Debug)]
@@ -139,6 +144,15 @@ pub struct RowReader {
     incarnation: Incarnation,
     /// The sequence of the last valid row.
     sequence: u64,
+    audit: Audit,
+}
+
+#[derive(Debug, Default)]
+struct Audit {
+    due: Nanos,
+    /// The checksum that the last audit found, and the one that it computed.
+    checksums: [u64; 2],
+    suspicion: u32,
 }
 
 impl RowReader {
@@ -146,13 +160,45 @@ impl RowReader {
     /// for `peer`. That region must be [`ROW_BYTES`] long.
     #[must_use]
     pub fn new(peer: NodeId) -> Self {
-        Self { region: RegionId::row(peer), incarnation: Incarnation(0), sequence: 0 }
+        Self {
+            region: RegionId::row(peer),
+            incarnation: Incarnation(0),
+            sequence: 0,
+            audit: Audit::default(),
+        }
     }
 
     /// Restarts in a new epoch of the data channel.
     pub fn reset(&mut self, incarnation: Incarnation) {
         self.incarnation = incarnation;
         self.sequence = 0;
+        self.audit = Audit::default();
+    }
+
+    /// Whether so many of the recent rows were invalid that tearing cannot explain it.
+    #[inline]
+    pub fn is_garbled(&mut self, transport: &dyn Transport, now: Nanos) -> bool {
+        now >= self.audit.due && self.audit(transport, now)
+    }
+
+    #[cold]
+    fn audit(&mut self, transport: &dyn Transport, now: Nanos) -> bool {
+        let mut bytes = [0; ROW_BYTES];
+        transport.copy_out(self.region, 0, &mut bytes);
+        let found @ [stored, computed] =
+            [word64(&bytes, 0), row_checksum(self.incarnation, &bytes)];
+        let Audit { due, checksums, suspicion } = &mut self.audit;
+        *due = now + AUDIT_INTERVAL;
+        if std::mem::replace(checksums, found) != found {
+            let is_valid = stored == computed;
+            *suspicion =
+                if is_valid { suspicion.saturating_sub(1) } else { *suspicion + SUSPICION_PER_ROW };
+        }
+        let is_garbled = *suspicion >= SUSPICION_MAX;
+        if is_garbled {
+            *suspicion = 0;
+        }
+        is_garbled
     }
 
     /// Whether a new row may have arrived. Reads one word while the row is unchanged.

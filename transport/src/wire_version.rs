@@ -7,7 +7,7 @@ use std::fmt;
 /// One number covers everything that a link carries: its frames, the [`codec`](crate::codec), RDMA
 /// setup and the messages of shard hosts. To change any of them, raise `newest`, and use the new
 /// encoding only on links whose [`wire_version`](crate::LinkStatus::wire_version) allows it.
-pub const WIRE_VERSIONS: WireVersions = WireVersions { oldest: 5, newest: 5 };
+pub const WIRE_VERSIONS: WireVersions = WireVersions { oldest: 5, newest: 6 };
 
 /// An inclusive range of versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

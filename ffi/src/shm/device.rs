@@ -72,6 +72,7 @@ unsafe impl Provider for SharedMemoryDevice {
 
     fn attributes(&self) -> io::Result<sys::ibv_device_attr> {
         Ok(sys::ibv_device_attr {
+            node_guid: 1,
             max_mr_size: u64::MAX,
             max_qp_wr: REQUESTS_MAX as i32,
             max_sge: PIECES_MAX as i32,

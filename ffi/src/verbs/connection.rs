@@ -126,8 +126,8 @@ impl Library {
     /// # Errors
     /// Returns [`VerbsError::Connect`] if the port is in use or no device has the address.
     pub fn listen(&self, address: SocketAddr) -> Result<Listener, VerbsError> {
+        let mut id = CmId::new(self).map_err(VerbsError::NoConnectionManager)?;
         let listen = || {
-            let mut id = CmId::new(self)?;
             if address.port() != 0 {
                 id.reuse_address()?;
             }
@@ -149,8 +149,8 @@ impl Library {
         options: ConnectOptions,
         deadline: Instant,
     ) -> Result<Route, VerbsError> {
+        let mut id = CmId::new(self).map_err(VerbsError::NoConnectionManager)?;
         let resolve = || {
-            let mut id = CmId::new(self)?;
             if let Some(class) = options.traffic_class {
                 id.set_traffic_class(class)?;
             }
@@ -550,8 +550,13 @@ fn enter(
     adjust: impl FnOnce(&mut sys::ibv_qp_attr),
 ) -> Result<(), VerbsError> {
     use sys::ibv_access_flags as a;
-    let (mut attributes, mask) =
-        id.attributes(next).map_err(|source| VerbsError::Modify { to, source })?;
+    let (mut attributes, mask) = id.attributes(next).map_err(|source| match source.kind() {
+        // The kernel has no attributes for a connection that has already ended.
+        io::ErrorKind::InvalidInput => failed("set up a connection with", id.peer_addr())(
+            io::Error::other("the other end has given up, perhaps because a host is overloaded"),
+        ),
+        _ => VerbsError::Modify { to, source },
+    })?;
     // Each memory region's own access rights restrict this further.
     attributes.qp_access_flags = a::IBV_ACCESS_REMOTE_WRITE.0 | a::IBV_ACCESS_REMOTE_READ.0;
     adjust(&mut attributes);

@@ -132,6 +132,8 @@ pub struct DeviceLimits {
     pub region_bytes: u64,
     /// Number of ports. They are numbered from 1.
     pub ports: u8,
+    /// Whether its node GUID is set. The connection manager ignores a device without one.
+    pub has_guid: bool,
 }
 
 /// A port of a device.
@@ -282,6 +284,7 @@ impl Device {
             reads: number(attributes.max_qp_rd_atom.min(attributes.max_qp_init_rd_atom)),
             region_bytes: attributes.max_mr_size,
             ports: attributes.phys_port_cnt,
+            has_guid: attributes.node_guid != 0,
         })
     }
 

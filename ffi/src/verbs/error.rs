@@ -2,7 +2,8 @@
 //! message says how.
 
 use super::device::EIO;
-use std::fmt::Write as _;
+use rustix::process::{Resource, getrlimit};
+use rustix::thread::CapabilitySet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -88,16 +89,26 @@ pub enum VerbsError {
     },
     /// None of the device's active ports has an IP address.
     #[error(
-        "RDMA device {device} has no usable IP address: {why}. Check that its network interface \
-         has one (see `rdma link` and `ip address`; InfiniBand needs IPoIB), and that the \
-         rdma_ucm kernel module is loaded"
+        "RDMA device {device} has no usable IP address. Check that its network interface has one \
+         (see `rdma link` and `ip address`; InfiniBand needs IPoIB)"
     )]
     NoAddress {
         /// Name of the device.
         device: String,
-        /// Why the last address that we tried did not work.
-        why: String,
     },
+    /// The device's node GUID is 0, which is how a virtual function of mlx5 starts.
+    #[error(
+        "RDMA device {device} has no node GUID, so the connection manager ignores it. If it is a \
+         virtual function, run `ip link set PARENT vf NUMBER node_guid GUID` on its host (on \
+         Ethernet, `mac ADDRESS` also sets it), and bind its driver again"
+    )]
+    NoGuid {
+        /// Name of the device.
+        device: String,
+    },
+    /// The connection manager cannot be used at all.
+    #[error("cannot open the RDMA connection manager: {}{}", .0, manager_hint(.0))]
+    NoConnectionManager(io::Error),
     /// The locked memory limit (`RLIMIT_MEMLOCK`) is too low.
     #[error(
         "cannot pin {length} bytes of memory for RDMA (locked memory limit: {limit}). Raise the \
@@ -221,6 +232,17 @@ fn resource_hint(source: &io::Error) -> &'static str {
     }
 }
 
+fn manager_hint(source: &io::Error) -> &'static str {
+    match source.raw_os_error() {
+        Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM) => resource_hint(source),
+        _ => {
+            ". Check that this host has an RDMA device, that the rdma_ucm kernel module is \
+             loaded, and that this process may open /dev/infiniband/rdma_cm. A systemd unit with \
+             `DeviceAllow=` must start after the module is loaded"
+        }
+    }
+}
+
 fn open_hint(source: &io::Error) -> &'static str {
     match source.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | EIO) => resource_hint(source),
@@ -248,7 +270,8 @@ fn modify_hint(to: &str, source: &io::Error) -> &'static str {
 fn connect_hint(source: &io::Error) -> &'static str {
     match (source.kind(), source.raw_os_error()) {
         (io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable, _) => {
-            ". Check that the address is reachable, and that UDP port 4791 (RoCE v2) is open"
+            ". Check that the address is reachable, that UDP port 4791 (RoCE v2) is open, and that \
+             neither host is overloaded"
         }
         (io::ErrorKind::NetworkUnreachable, _) => {
             ". Check that the RDMA device's network interface has a route to it (`ip route`)"
@@ -256,26 +279,46 @@ fn connect_hint(source: &io::Error) -> &'static str {
         // ENOENT, ENODEV.
         (io::ErrorKind::AddrNotAvailable, _) | (_, Some(2 | 19)) => {
             ". Check that the local address belongs to an RDMA device (see `rdma link` and `ip \
-             address`), and that the rdma_ucm kernel module is loaded"
+             address`)"
         }
         _ => "",
     }
+}
+
+/// Returns how many more bytes this process may pin, or `None` if there is no limit.
+#[must_use]
+pub fn lockable_bytes() -> Option<u64> {
+    let limit = getrlimit(Resource::Memlock).current.filter(|_| !is_exempt())?;
+    Some(limit.saturating_sub(pinned_bytes()))
+}
+
+/// What all users of RDMA in this process have pinned.
+fn pinned_bytes() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmPin:"));
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0) << 10
+}
+
+fn is_exempt() -> bool {
+    // The kernel asks for the capability in the initial user namespace, which maps every ID.
+    let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    let is_initial = map.split_whitespace().eq(["0", "0", "4294967295"]);
+    let held = rustix::thread::capabilities(None).map(|sets| sets.effective);
+    is_initial && held.is_ok_and(|held| held.contains(CapabilitySet::IPC_LOCK))
 }
 
 /// Returns this process's soft limit on locked memory as text, such as `65536 bytes` or
 /// `unlimited`.
 #[must_use]
 pub fn memlock_limit() -> String {
-    let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max locked memory"));
-    let soft = line.and_then(|line| line.split_whitespace().next());
-
-    let mut text = soft.unwrap_or("unknown").to_owned();
-    if text.parse::<u64>().is_ok() {
-        // Writing into a string cannot fail.
-        let _ = write!(text, " bytes");
+    match (getrlimit(Resource::Memlock).current, pinned_bytes()) {
+        (None, _) => "unlimited".into(),
+        (Some(bytes), _) if is_exempt() => format!("{bytes} bytes, but lifted by CAP_IPC_LOCK"),
+        (Some(bytes), 0) => format!("{bytes} bytes"),
+        (Some(bytes), pinned) => {
+            format!("{bytes} bytes, of which this process has pinned {pinned}")
+        }
     }
-    text
 }
 
 pub(super) fn registration(length: usize, source: io::Error) -> VerbsError {

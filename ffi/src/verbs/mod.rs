@@ -39,6 +39,7 @@ mod connection;
 mod device;
 mod error;
 mod library;
+mod origin;
 mod post;
 mod queue_pair;
 mod region;
@@ -49,7 +50,7 @@ pub use connection::{
     ConnectOptions, ConnectRequest, Connection, ConnectionEvent, Dialing, Listener, Route,
 };
 pub use device::{AsyncEvent, Device, DeviceLimits, Gid, GidKind, Port, PortState};
-pub use error::{VerbsError, memlock_limit};
+pub use error::{VerbsError, lockable_bytes, memlock_limit};
 pub use library::Library;
 pub use post::{Chain, InlineWrite, PostFailure, Poster, Remote, Sink, Source};
 pub use queue_pair::{InitQueuePair, NewQueuePair, QueueDepths, QueuePair};

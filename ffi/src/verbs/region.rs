@@ -164,6 +164,12 @@ impl PoolRegion {
 }
 
 impl MemoryRegion {
+    /// Whether the region belongs to `domain`.
+    #[must_use]
+    pub fn is_in(&self, domain: &ProtectionDomain) -> bool {
+        Arc::ptr_eq(&self.domain, &domain.inner)
+    }
+
     /// The registered memory.
     #[must_use]
     pub const fn memory(&self) -> &Arc<SharedMemory> {

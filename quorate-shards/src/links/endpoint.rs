@@ -174,6 +174,10 @@ impl Transport for ShardTransport {
         self.multiplexer.lock().reset(peer, self.id, reason);
     }
 
+    fn report_corruption(&mut self, peer: NodeId, what: &str) {
+        self.multiplexer.lock().transport.report_corruption(peer, what);
+    }
+
     fn status(&self, peer: NodeId) -> LinkStatus {
         let multiplexer = self.multiplexer.lock();
         let Ok(attachment) = multiplexer.attachment(peer, self.id) else {

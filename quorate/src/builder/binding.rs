@@ -21,7 +21,7 @@ impl Builder {
 
     /// Returns the options that select the RDMA device, or `None` if RDMA is not enabled.
     ///
-    /// The device is chosen by the listen address. If the replica listens on all interfaces, its
+    /// The device with the listen address is preferred. If the replica listens on all interfaces, its
     /// address in the member list is used instead.
     ///
     /// # Errors
@@ -34,14 +34,14 @@ impl Builder {
         let own = self.members.iter().find(|(node, _)| *node == self.node);
         let own = own.and_then(|(_, address)| resolve("members", address).ok());
         let candidates = [Some(self.listen_address()?), own].into_iter().flatten();
-        let selected = candidates.map(|address| address.ip()).find(|ip| !ip.is_unspecified());
-        let address = adapter.address.or(selected);
-        // The variable lets a test runner rule out TCP without changes to the program.
-        let required = adapter.required
-            || matches!(device, Device::Nic)
-                && std::env::var_os("QUORATE_REQUIRE_RDMA")
-                    .is_some_and(|it| !it.is_empty() && it != "0");
-        Ok(Some(quorate_transport_rdma::AdapterOptions { address, required, ..adapter.clone() }))
+        let preferred_address = candidates.map(|it| it.ip()).find(|ip| !ip.is_unspecified());
+        let required =
+            adapter.required || matches!(device, Device::Nic) && crate::test_host::requires_rdma();
+        Ok(Some(quorate_transport_rdma::AdapterOptions {
+            preferred_address,
+            required,
+            ..adapter.clone()
+        }))
     }
 
     /// Binds the TCP transport, and adds RDMA on top if it is enabled.

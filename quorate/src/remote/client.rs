@@ -9,6 +9,7 @@ use super::feeds::{FeedRequest, RemoteSource};
 use super::options::{ClientOptions, Prefer, nanos};
 use super::queue::{Lane, Queue, Request};
 use super::session::{Opening, Session};
+use crate::test_host::TimeoutFactor;
 use quorate_consensus::{Nanos, Slot};
 use quorate_replica::{
     COMMAND_BYTES_LIMIT, Consistency, Failure, Feed, Handle, Pending, Position, Reason, Waiter,
@@ -31,6 +32,9 @@ pub enum ConnectError {
     /// The operating system could not create the client's thread or its event queue.
     #[error("cannot start the client's thread: {0}. Check the limits on threads and open files")]
     Thread(#[from] std::io::Error),
+    /// An environment variable has an invalid value.
+    #[error("{0}")]
+    Environment(String),
 }
 
 /// A client for a cluster that runs in other processes. Clones share one connection.
@@ -111,7 +115,9 @@ impl Client {
         Self::start(options, Target::Local(replica.clone()))
     }
 
-    fn start(options: ClientOptions, target: Target) -> Result<Self, ConnectError> {
+    fn start(mut options: ClientOptions, target: Target) -> Result<Self, ConnectError> {
+        let factor = TimeoutFactor::from_environment().map_err(ConnectError::Environment)?;
+        options.lengthen_default_timeouts(factor);
         let driver = Driver::new(options.clone(), target);
         let queue = driver.queue();
         let tasks = driver.tasks.clone();

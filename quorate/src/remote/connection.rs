@@ -95,7 +95,7 @@ pub(super) async fn serve(
 impl Connection<'_> {
     /// Sends a welcome, and returns the ID of the configuration in it.
     fn welcome(&self) -> u64 {
-        let mut welcome = ReplicaMessage::welcome(&self.handle, self.port.streams);
+        let mut welcome = ReplicaMessage::welcome(&self.handle, self.port.streams.clone());
         if let ReplicaMessage::Welcome { version, .. } = &mut welcome {
             *version = self.version;
         }

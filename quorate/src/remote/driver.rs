@@ -8,7 +8,7 @@ use super::queue::Queue;
 use super::shared_tasks::SharedTasks;
 use super::state::{ClientState, Disconnect};
 #[cfg(feature = "rdma")]
-use super::upgrade::Dialer;
+use super::upgrade::{self, Dialer};
 use super::wire::{ReplicaMessage, StreamOffer};
 use bytes::BytesMut;
 use quorate_consensus::Nanos;
@@ -33,7 +33,7 @@ const IDLE_PAUSE_MIN: Duration = Duration::from_millis(200);
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// A connection that has completed its handshake, and the name of its transport.
-type Link = (Box<dyn Duplex>, &'static str);
+pub(super) type Link = (Box<dyn Duplex>, &'static str);
 /// Resolves to a faster connection to the same replica.
 type Upgrade = Pin<Box<dyn Future<Output = Link> + Send>>;
 
@@ -109,7 +109,7 @@ pub(super) struct Driver {
     start: Instant,
     pub(super) tasks: SharedTasks,
     #[cfg(feature = "rdma")]
-    dialer: Option<Dialer>,
+    dialer: Result<Dialer, String>,
 }
 
 impl Driver {
@@ -140,7 +140,7 @@ impl Driver {
             let ((socket, transport), offer) = match upgraded.take() {
                 Some(link) => (link, None),
                 None => match self.connect().await {
-                    Some((socket, offer)) => ((socket, "tcp"), offer),
+                    Some(connected) => connected,
                     None => return,
                 },
             };
@@ -166,7 +166,7 @@ impl Driver {
     /// Never resolves unless both ends support a transport other than TCP.
     fn upgrade(&self, _offer: Option<(IpAddr, StreamOffer)>) -> Upgrade {
         #[cfg(feature = "rdma")]
-        if let (Some(dialer), Some(offer)) = (&self.dialer, _offer) {
+        if let (Ok(dialer), Some(offer)) = (&self.dialer, _offer) {
             let address = self.state.address().to_owned();
             return Box::pin(dialer.clone().upgrade(address, offer, self.options.clone()));
         }
@@ -175,7 +175,7 @@ impl Driver {
 
     /// Tries each address in turn until a replica answers. Returns `None` if the client has been
     /// closed and has nothing left to do.
-    async fn connect(&mut self) -> Option<(Box<dyn Duplex>, Option<(IpAddr, StreamOffer)>)> {
+    async fn connect(&mut self) -> Option<(Link, Option<(IpAddr, StreamOffer)>)> {
         let mut idle_pause = IDLE_PAUSE_MIN;
         while !self.state.is_done() {
             let address = self.state.address().to_owned();
@@ -183,6 +183,17 @@ impl Driver {
             let tasks = Some(self.tasks.clone());
             let attempt = self.target.clone().connect(address, self.options.clone(), limit, tasks);
             let made = self.while_serving_callers(attempt).await?;
+            let made = made.map(|(socket, welcome, ip)| ((socket, "tcp"), welcome, ip));
+            #[cfg(feature = "rdma")]
+            let made = match made {
+                Ok(made) if upgrade::is_required(&self.options) => {
+                    let address = self.state.address().to_owned();
+                    let switch =
+                        upgrade::require(self.dialer.clone(), made, address, self.options.clone());
+                    self.while_serving_callers(switch).await?
+                }
+                made => made,
+            };
 
             let greeting = made.as_ref().map(|(_, message, _)| message);
             if let Err(pause) = self.state.on_greeting(greeting, self.now()) {
@@ -192,8 +203,9 @@ impl Driver {
                     let _ = timeout(idle_pause, self.take_requests()).await;
                     idle_pause = IDLE_PAUSE_MAX.min(4 * idle_pause);
                 }
-            } else if let Ok((socket, ReplicaMessage::Welcome { streams, .. }, ip)) = made {
-                return Some((socket, streams.map(|offer| (ip, offer))));
+            } else if let Ok((link, ReplicaMessage::Welcome { streams, .. }, ip)) = made {
+                let offer = streams.filter(|_| link.1 == "tcp").map(|offer| (ip, offer));
+                return Some((link, offer));
             }
         }
         None

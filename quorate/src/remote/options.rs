@@ -1,5 +1,6 @@
 //! A [`Client`](super::client::Client)'s options.
 
+use crate::test_host::TimeoutFactor;
 use quorate_consensus::Nanos;
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ pub enum ClientNetwork {
     #[default]
     Tcp,
     /// Use RDMA with replicas that enable `Builder::rdma`. iWARP devices that don't support RDMA
-    /// write with immediate data fall back to TCP.
+    /// write with immediate data fall back to TCP. With `QUORATE_REQUIRE_RDMA=1` in its environment,
+    /// the client sends no request over TCP.
     #[cfg(feature = "rdma")]
     Rdma,
     /// Use shared memory with replicas that run on the same host, as the same user, and pass the
@@ -63,7 +65,8 @@ pub struct ClientOptions {
     /// How long a replica may stay silent while it owes a reply, before the client fails over to
     /// the next one. The default is 1.5 s. The timeout doubles with each such failover, until a
     /// reply arrives in time. The client leaves sooner if another replica reports a new leader, or
-    /// if a [`Session`](crate::Session) would otherwise expire.
+    /// if a [`Session`](crate::Session) would otherwise expire. Connecting may take two thirds of
+    /// this time, and at least a second.
     pub response_timeout: Duration,
     /// How long a session may go without a command before the cluster closes it. The client then
     /// opens a new one automatically. A command that is retried after its session was closed has an
@@ -113,6 +116,12 @@ impl ClientOptions {
             #[cfg(feature = "tls")]
             tls: None,
         }
+    }
+
+    pub(super) fn lengthen_default_timeouts(&mut self, factor: TimeoutFactor) {
+        let default = Self::new([""]);
+        factor.lengthen(&mut self.timeout, default.timeout);
+        factor.lengthen(&mut self.response_timeout, default.response_timeout);
     }
 }
 

@@ -123,7 +123,9 @@ impl Builder {
         let streams = match &self.network {
             crate::builder::Network::Rdma(device, _) => {
                 let spin = self.node_options()?.unstable.spin;
-                super::StreamPort::bind(&device.verbs()?, resolved.ip(), spin)
+                let nics =
+                    self.rdma_options()?.filter(|_| matches!(device, crate::builder::Device::Nic));
+                super::StreamPort::bind(&device.verbs()?, resolved.ip(), nics.as_ref(), spin)
             }
             _ => None,
         };

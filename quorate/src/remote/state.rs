@@ -33,7 +33,8 @@ const LEAVING_TIME: Nanos = Nanos::from_millis(300);
 /// Once all replicas have refused a command, we don't retry it with less than this much time left.
 /// If it were in flight at its deadline, a clean rejection would turn into an unknown outcome.
 const LAST_ATTEMPT: Nanos = Nanos::from_millis(400);
-/// The timeout for connecting, including the handshake. A named session can shorten it.
+/// The timeout for connecting, including the handshake. A longer response timeout raises it, and a
+/// named session can shorten it.
 const CONNECT_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 const CONNECT_TIMEOUT_MIN: Nanos = Nanos::from_millis(50);
 
@@ -88,6 +89,7 @@ pub struct ClientState {
     /// have since timed out.
     waited: Nanos,
     response_timeout: RetryTimeout,
+    connect_timeout: Nanos,
     /// The silence after which a client that waits for events or for a slot sends a ping.
     ping_after: Nanos,
     /// How long the last answer took, or how long we waited for it in vain.
@@ -133,6 +135,7 @@ impl ClientState {
             received_at: Nanos(0),
             waited: Nanos(0),
             response_timeout: RetryTimeout::new(nanos(options.response_timeout)),
+            connect_timeout: CONNECT_TIMEOUT.max(nanos(options.response_timeout / 3 * 2)),
             ping_after: nanos(options.response_timeout / 3),
             latency: Nanos(0),
             scouted: (Nanos(0), 0),
@@ -234,7 +237,7 @@ impl ClientState {
     /// How long to wait for the next handshake.
     #[must_use]
     pub fn connect_timeout(&self) -> Nanos {
-        self.within_ttl(CONNECT_TIMEOUT).max(CONNECT_TIMEOUT_MIN)
+        self.within_ttl(self.connect_timeout).max(CONNECT_TIMEOUT_MIN)
     }
 
     /// Shortens a `timeout` so that the named sessions can still be renewed through another

@@ -1,40 +1,67 @@
 //! Upgrades a client's connection from TCP to RDMA or shared memory.
 //!
-//! The welcome message on the TCP connection tells the client the replica's RDMA stream port. The
-//! client keeps using TCP while it opens a stream and repeats the full handshake on it, including
+//! The welcome message on the TCP connection tells the client the replica's RDMA stream port, and
+//! the addresses of its devices. The client keeps using TCP while it opens a stream and repeats the full handshake on it, including
 //! TLS and the secret. Only then does it switch over, the same way it would after a broken
 //! connection. As a result, commands aren't delayed if a faulty device keeps the stream from
 //! opening, and the stream is as secure as the TCP connection.
 
-use super::handshake::{Accepted, Duplex, Greeting};
+use super::driver::Link;
+use super::handshake::{Accepted, Greeting};
 use super::options::{ClientNetwork, ClientOptions};
 use super::shared_tasks::SharedTasks;
 use super::wire::{ReplicaMessage, StreamOffer};
 use crate::builder::Device;
-use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
+use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, Stream, TokioStream};
 use quorate_transport_rdma::verbs::Library;
+use quorate_transport_rdma::{AdapterOptions, local_addresses};
 use quorate_transport_tcp::connections::Port;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// Delay after the first failed attempt. It doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
+/// The least time for connecting a stream, and again for its handshake. Both ends pin memory, which
+/// takes seconds on a busy host.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an attempt may take before the replica's next address is tried alongside it.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 /// The replica's port for RDMA streams.
 #[derive(Debug)]
 pub(crate) struct StreamPort {
     acceptor: Acceptor,
     token: u64,
+    addresses: Vec<IpAddr>,
     pub(super) tasks: SharedTasks,
 }
 
 impl StreamPort {
-    /// Listens on a free port of `ip`. On failure this returns `None` and clients stay on TCP. RDMA
-    /// errors are logged.
-    pub(crate) fn bind(library: &Library, ip: IpAddr, spin: Duration) -> Option<Self> {
+    /// Listens on a free port of `ip`, and unless that is a loopback address, on the devices that
+    /// `nics` allow. On failure this returns `None` and clients stay on TCP. RDMA errors are logged.
+    pub(crate) fn bind(
+        library: &Library,
+        ip: IpAddr,
+        nics: Option<&AdapterOptions>,
+        spin: Duration,
+    ) -> Option<Self> {
+        let listed = nics.filter(|_| !ip.is_loopback()).map(|nics| local_addresses(library, nics));
+        let mut listed = listed.and_then(Result::ok).unwrap_or_default();
+        listed.retain(|address| address.ip.is_ipv4() == ip.is_ipv4());
+        listed.dedup_by(|one, other| (&one.device, one.port) == (&other.device, other.port));
+        let addresses = Vec::from_iter(listed.into_iter().map(|address| address.ip));
+        let ip = match ip {
+            _ if addresses.iter().all(|address| *address == ip) => ip,
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
         let options = EndpointOptions {
             descriptors_max: Port::Clients.descriptor_ceiling(),
             ..Default::default()
@@ -51,12 +78,14 @@ impl StreamPort {
         Some(Self {
             acceptor: acceptor.ok()?,
             token: quorate_transport_tcp::nonce().ok()?,
+            addresses,
             tasks: SharedTasks::new(spin),
         })
     }
 
     pub(super) fn offer(&self) -> StreamOffer {
-        StreamOffer { port: self.acceptor.local_addr().port(), token: self.token }
+        let port = self.acceptor.local_addr().port();
+        StreamOffer { port, token: self.token, addresses: self.addresses.clone() }
     }
 
     pub(super) async fn accept(&mut self) -> io::Result<Accepted> {
@@ -80,13 +109,15 @@ pub(super) struct Dialer {
     endpoint: Endpoint,
     transport: &'static str,
     tasks: SharedTasks,
+    /// The position of the address that has worked last. Replicas usually list theirs alike.
+    preferred: Arc<AtomicUsize>,
 }
 
 impl Dialer {
-    /// Returns `None` if the client is configured for TCP only, or if setup fails, which is logged.
-    pub(super) fn new(options: &ClientOptions, tasks: &SharedTasks) -> Option<Self> {
+    /// Fails if the client is configured for TCP only, or if setup fails, which is logged.
+    pub(super) fn new(options: &ClientOptions, tasks: &SharedTasks) -> Result<Self, String> {
         let device = match &options.network {
-            ClientNetwork::Tcp => return None,
+            ClientNetwork::Tcp => return Err(String::new()),
             ClientNetwork::Rdma => Device::Nic,
             #[cfg(feature = "shm")]
             ClientNetwork::SharedMemory(file) => Device::SharedMemory(file.clone()),
@@ -95,7 +126,12 @@ impl Dialer {
             let mut endpoint = EndpointOptions::default();
             endpoint.connect.traffic_class = options.traffic_class;
             let endpoint = Endpoint::start(&library, endpoint)?;
-            Ok(Self { endpoint, transport: library.transport_name(), tasks: tasks.clone() })
+            Ok(Self {
+                endpoint,
+                transport: library.transport_name(),
+                tasks: tasks.clone(),
+                preferred: Arc::default(),
+            })
         };
         let dialer = device.verbs().map_err(io::Error::other).and_then(start);
         dialer
@@ -106,7 +142,7 @@ impl Dialer {
                      RDMA device (`ibv_devinfo`) or the shared memory file"
                 );
             })
-            .ok()
+            .map_err(|error| error.to_string())
     }
 
     /// Retries until a stream completes its handshake. Returns the stream and its transport's name.
@@ -115,14 +151,11 @@ impl Dialer {
         address: String,
         (ip, offer): (IpAddr, StreamOffer),
         options: ClientOptions,
-    ) -> (Box<dyn Duplex>, &'static str) {
+    ) -> Link {
         let mut pause = RETRY_MIN;
         loop {
-            // Give later attempts more time, so that a slow host isn't stuck on TCP forever.
-            // Requests never wait for an attempt.
-            let limit = 2 * pause;
-            match self.open(&address, (ip, offer), &options, limit).await {
-                Ok(stream) => return (stream, self.transport),
+            match self.open(&address, (ip, &offer), &options).await {
+                Ok((link, _)) => return link,
                 Err(error) if pause == RETRY_MIN => {
                     tracing::warn!(%error, address, "cannot switch the connection to RDMA or shared memory, so the client \
                          stays on TCP and will retry");
@@ -134,20 +167,21 @@ impl Dialer {
         }
     }
 
-    /// Opens a stream. `limit` applies separately to connecting and to the handshake.
+    /// Opens a stream to whichever of the replica's addresses answers first. Also returns its
+    /// welcome.
     async fn open(
         &self,
         address: &str,
-        (ip, offer): (IpAddr, StreamOffer),
+        (ip, offer): (IpAddr, &StreamOffer),
         options: &ClientOptions,
-        limit: Duration,
-    ) -> io::Result<Box<dyn Duplex>> {
-        let token = offer.token.to_le_bytes();
-        let stream = self.endpoint.connect(None, (ip, offer.port).into(), &token, limit);
-        let stream = Box::new(TokioStream::new(stream.await?, Some(self.tasks.poller()))?);
-        match timeout(limit, Greeting::open(stream, address, options)).await?? {
-            (stream, ReplicaMessage::Welcome { streams, .. }) if streams == Some(offer) => {
-                Ok(stream)
+    ) -> io::Result<(Link, ReplicaMessage)> {
+        let limit = SETUP_TIMEOUT.max(options.response_timeout);
+        let stream = self.connect(ip, offer, limit).await?;
+        let stream = Box::new(TokioStream::new(stream, Some(self.tasks.poller()))?);
+        let (stream, welcome) = timeout(limit, Greeting::open(stream, address, options)).await??;
+        match &welcome {
+            ReplicaMessage::Welcome { streams: Some(its), .. } if its == offer => {
+                Ok(((stream, self.transport), welcome))
             }
             _ => Err(io::Error::other(
                 "the RDMA stream reached a different replica than the TCP connection did; check \
@@ -155,20 +189,83 @@ impl Dialer {
             )),
         }
     }
+
+    async fn connect(
+        &self,
+        ip: IpAddr,
+        offer: &StreamOffer,
+        limit: Duration,
+    ) -> io::Result<Stream> {
+        let mut addresses =
+            if offer.addresses.is_empty() { vec![ip] } else { offer.addresses.clone() };
+        addresses.sort_by_key(|address| *address != ip);
+        let mut addresses = Vec::from_iter(addresses.into_iter().enumerate());
+        addresses.sort_by_key(|(position, _)| *position != self.preferred.load(Relaxed));
+
+        let mut attempts = JoinSet::new();
+        let (mut addresses, mut failure) = (addresses.into_iter(), None);
+        loop {
+            if let Some((position, ip)) = addresses.next() {
+                let token = offer.token.to_le_bytes();
+                let attempt = self.endpoint.connect(None, (ip, offer.port).into(), &token, limit);
+                attempts.spawn(async move { attempt.await.map(|stream| (position, stream)) });
+            }
+            let Ok(ended) = timeout(HEAD_START, attempts.join_next()).await else { continue };
+            match ended.transpose()? {
+                Some(Ok((position, stream))) => {
+                    self.preferred.store(position, Relaxed);
+                    return Ok(stream);
+                }
+                Some(Err(error)) => failure = failure.or(Some(error)),
+                None => return Err(failure.unwrap_or_else(|| io::ErrorKind::TimedOut.into())),
+            }
+        }
+    }
+}
+
+/// Whether the client may use TCP only to find the RDMA port.
+pub(super) fn is_required(options: &ClientOptions) -> bool {
+    options.network == ClientNetwork::Rdma && crate::test_host::requires_rdma()
+}
+
+/// Replaces a new TCP connection with a stream, before it has carried any request.
+pub(super) async fn require(
+    dialer: Result<Dialer, String>,
+    ((mut socket, name), welcome, ip): (Link, ReplicaMessage, IpAddr),
+    address: String,
+    options: ClientOptions,
+) -> io::Result<(Link, ReplicaMessage, IpAddr)> {
+    let unavailable = |why: &dyn std::fmt::Display| {
+        io::Error::other(format!("RDMA is required but unavailable: {why}"))
+    };
+    let offer = match &welcome {
+        ReplicaMessage::Welcome { streams: Some(offer), .. } => offer,
+        ReplicaMessage::Welcome { .. } => return Err(unavailable(&"the replica has no RDMA port")),
+        _refusal => return Ok(((socket, name), welcome, ip)),
+    };
+    let dialer = dialer.map_err(|why| unavailable(&why))?;
+    // Only TCP tells us at once if the replica exits.
+    let has_exited = async { while let Ok(1..) = socket.read(&mut [0; 256]).await {} };
+    tokio::select! {
+        opened = dialer.open(&address, (ip, offer), &options) => {
+            opened.map(|(link, welcome)| (link, welcome, ip)).map_err(|error| unavailable(&error))
+        }
+        () = has_exited => Err(io::Error::other("the replica closed the connection")),
+    }
 }
 
 #[cfg(all(test, feature = "shm"))]
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncWriteExt;
 
     #[tokio::test]
     async fn a_stream_without_the_token_is_not_served() {
         let directory = tempfile::tempdir().unwrap();
         let library = Device::SharedMemory(directory.path().join("shm")).verbs().unwrap();
         let ip = IpAddr::from([127, 0, 0, 1]);
-        let mut port = StreamPort::bind(&library, ip, Duration::ZERO).unwrap();
+        let mut port = StreamPort::bind(&library, ip, None, Duration::ZERO).unwrap();
         let offer = port.offer();
 
         let client = Endpoint::start(&library, EndpointOptions::default()).unwrap();

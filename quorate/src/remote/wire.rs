@@ -14,7 +14,7 @@
 //!                             election_timeout_us u32, cluster u64, configuration u64, count u16,
 //!                             count * (node u16, length u16, client address),
 //!                             length u32, application and shard as JSON,
-//!                             [port for streams u16, token u64]                  (id 0)
+//!                             [port for streams u16, token u64, IPv6 address*]   (id 0)
 //!            2 outcome body = leader u16, stamp_ms u64, status u8, rest by status
 //!            3 challenge no body;  4 proof body = code                          (id 0)
 //!            5 events  body = era u64, (slot u64, index u32, item)*
@@ -43,6 +43,7 @@ use quorate_consensus::session::Ended;
 use quorate_consensus::{NodeId, Slot};
 use quorate_replica::{Consistency, EventPage, Failure, GroupOutcome, Position, Reason};
 use quorate_transport::WireVersions;
+use std::net::IpAddr;
 
 /// The versions of the client protocol that this release speaks.
 pub(crate) const VERSIONS: WireVersions = WireVersions { oldest: 3, newest: 3 };
@@ -148,12 +149,15 @@ impl Cluster {
 }
 
 /// A replica's port for streams over RDMA or shared memory.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StreamOffer {
     pub(crate) port: u16,
     /// A random token that the client presents when it connects. The welcome on the stream repeats
     /// it, so that the client can tell whether the port belongs to the same replica.
     pub(crate) token: u64,
+    /// The addresses of the replica's RDMA devices. If there are none, the port is at the address
+    /// of the TCP connection.
+    pub(crate) addresses: Vec<IpAddr>,
 }
 
 /// A frame could not be parsed, which usually means that the peer speaks a different protocol.
@@ -307,9 +311,15 @@ impl ReplicaMessage {
                     cluster.encode(out);
                     out.put_u32_le(application.len() as u32);
                     out.put_slice(application);
-                    if let Some(StreamOffer { port, token }) = streams {
+                    if let Some(StreamOffer { port, token, addresses }) = streams {
                         out.put_u16_le(*port);
                         out.put_u64_le(*token);
+                        for address in addresses {
+                            out.put_slice(&match address {
+                                IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
+                                IpAddr::V6(v6) => v6.octets(),
+                            });
+                        }
                     }
                 });
             }
@@ -336,7 +346,16 @@ impl ReplicaMessage {
                 application: take_bytes(&mut body)?,
                 streams: match body.len() {
                     0 => None,
-                    10 => Some(StreamOffer { port: body.get_u16_le(), token: body.get_u64_le() }),
+                    length if length % 16 == 10 => Some(StreamOffer {
+                        port: body.get_u16_le(),
+                        token: body.get_u64_le(),
+                        addresses: body
+                            .as_chunks::<16>()
+                            .0
+                            .iter()
+                            .map(|ip| IpAddr::from(*ip).to_canonical())
+                            .collect(),
+                    }),
                     _ => return None,
                 },
             }),

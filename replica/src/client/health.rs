@@ -4,7 +4,7 @@ use crate::client::handle::Handle;
 use crate::client::health_check::Checks;
 use crate::client::shared::Shared;
 use crate::clock;
-use crate::status::metrics::{Page, process, service};
+use crate::status::metrics::{Page, process, rdma, service};
 use crate::status::{Problem, Report, ServiceInfo, Severity, Status};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -220,6 +220,9 @@ impl Handle {
             service::disk(&mut page, directory);
         }
         process::add(&mut page);
+        if status.peers.iter().any(|peer| peer.link.configured_transport == "rdma") {
+            rdma::add(&mut page, rdma::DEVICES.as_ref());
+        }
         health.callbacks().metrics.iter().for_each(|add| add(&mut page, status));
         page.into_text()
     }

@@ -62,7 +62,10 @@ impl Links {
             match reader.poll(self.transport.as_ref(), now, &mut self.accept) {
                 Ok(true) => busy = true,
                 Ok(false) => return busy,
-                Err(error) => break error.to_string(),
+                Err(error) => {
+                    self.transport.report_corruption(peer, "a log record is corrupt");
+                    break error.to_string();
+                }
             }
             let accepted = core.on_accept(now, peer, &mut self.accept);
             self.serve_fences(core, now);
@@ -97,6 +100,9 @@ impl Links {
             Scope::Found => reader.read(transport),
             Scope::All => reader.poll(transport),
         };
+        if scope == Scope::All && reader.is_garbled(transport, now) {
+            self.transport.report_corruption(peer, "votes and heartbeats are corrupt");
+        }
         let Some((row, credit)) = row else { return false };
         channels.clock_ms = Some(row.clock_ms).filter(|clock_ms| *clock_ms > 0);
         channels.on_credit(now, &row, credit);
@@ -110,7 +116,9 @@ impl Links {
                 "log entries from this peer were lost in transit; reconnecting. If this keeps \
                  happening, check the network"
             );
-            self.transport.reset(peer, "log entries were sent but never arrived");
+            let reason = "log entries were sent but never arrived";
+            self.transport.report_corruption(peer, reason);
+            self.transport.reset(peer, reason);
         }
         true
     }

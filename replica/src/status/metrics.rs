@@ -2,6 +2,7 @@
 
 mod page;
 pub(crate) mod process;
+pub(crate) mod rdma;
 pub(crate) mod service;
 
 pub use page::{Kind, Page};

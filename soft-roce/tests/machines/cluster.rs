@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Number of log lines that are printed after a failure.
 const LOG_LINES: usize = 60;
+/// DSCP 26, which is common for RoCE.
+pub(crate) const TRAFFIC_CLASS: u8 = 104;
 
 /// Three replicas, either one on each of a lab's hosts or all on its only host. Dropping this kills
 /// them, but their data is kept until the lab is dropped.
@@ -118,8 +120,13 @@ impl<'a> Cluster<'a> {
             _ => String::new(),
         };
 
+        let rdma = match *transport {
+            "rdma" => format!("[rdma]\ntraffic_class = {TRAFFIC_CLASS}\n"),
+            _ => String::new(),
+        };
+
         let mut text = format!(
-            "[replica]\n\
+            "{rdma}[replica]\n\
              trusted_network = true\n\
              node = {node}\n\
              directory = \"{directory}\"\n\
@@ -133,6 +140,8 @@ impl<'a> Cluster<'a> {
              {listen_rdma}\
              value_bytes_max = 1048576\n\
              threads = 1\n\
+             [metrics]\n\
+             listen = \"127.0.0.1:910{number}\"\n\
              [timers]\n\
              heartbeat = \"100ms\"\n\
              election_timeout = \"1000ms\"\n"

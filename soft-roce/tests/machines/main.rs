@@ -15,6 +15,7 @@ mod linearizable;
 mod measured;
 mod members;
 mod messages;
+mod networks;
 mod one_host;
 mod operator;
 mod passive;
@@ -69,11 +70,13 @@ type Test = (&'static str, Hosts, fn(&Lab) -> Result<()>);
 enum Hosts {
     One,
     Three,
+    /// Three hosts with two RDMA devices each.
+    TwoNetworks,
     /// Three hosts reserved for one test, which installs a service on them.
     Installed,
 }
 
-const TESTS: [Test; 46] = [
+const TESTS: [Test; 48] = [
     (
         "program: output and exit code are passed through",
         Hosts::One,
@@ -135,6 +138,8 @@ const TESTS: [Test; 46] = [
     ("operator: one command checks and measures three hosts", Hosts::Three, operator::report),
     ("operator: an interrupt leaves nothing behind", Hosts::Three, operator::interrupted),
     (LONG, Hosts::Three, linearizable::over_passive),
+    ("two networks: the traffic class is on the wire", Hosts::TwoNetworks, networks::traffic_class),
+    ("two networks: each is cut, and both return", Hosts::TwoNetworks, networks::failover),
     ("tutorial: RDMA under systemd, with its drill", Hosts::Installed, tutorial::rdma),
 ];
 
@@ -264,6 +269,7 @@ fn start(hosts: Hosts) -> Result<Lab> {
             .pmem(Pmem::Volatile { mebibytes: 64 })
             .start(),
         Hosts::Installed => builder.hosts(3).memory_mebibytes(1024).disk_mebibytes(2048).start(),
+        Hosts::TwoNetworks => builder.hosts(3).second_network(true).disk_mebibytes(512).start(),
         Hosts::Three => {
             // The build's directory for temporary files.
             let root = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));

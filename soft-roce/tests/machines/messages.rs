@@ -13,15 +13,16 @@ use std::time::{Duration, Instant};
 const WRITES: u64 = 100;
 const VALUE_BYTES: u64 = 20_000;
 /// The bytes of these values. Keepalive probes and the setup of a new member take a few kilobytes.
-const LOAD_BYTES: u64 = WRITES * VALUE_BYTES;
+pub(crate) const LOAD_BYTES: u64 = WRITES * VALUE_BYTES;
 /// More than twice the time after which a silent TCP connection would be closed.
 const PARTITION: Duration = Duration::from_secs(6);
 
 /// Returns how many bytes all hosts exchanged during `action`, over RDMA and over TCP.
-fn traffic(lab: &Lab, action: impl FnOnce() -> Result<()>) -> Result<(u64, u64)> {
+pub(crate) fn traffic(lab: &Lab, action: impl FnOnce() -> Result<()>) -> Result<(u64, u64)> {
     let sum = |of: fn(Count) -> u64| -> u64 {
         let directions = (1..=REPLICAS).flat_map(|from| (1..=REPLICAS).map(move |to| (from, to)));
-        directions.map(|(from, to)| of(lab.network().count(from, to))).sum()
+        let counts = |(from, to)| lab.networks().iter().map(move |it| of(it.count(from, to)));
+        directions.flat_map(counts).sum()
     };
     let bytes = || (sum(|count| count.rdma_bytes), sum(|count| count.tcp_bytes));
     let before = bytes();
@@ -30,7 +31,7 @@ fn traffic(lab: &Lab, action: impl FnOnce() -> Result<()>) -> Result<(u64, u64)>
     Ok((after.0 - before.0, after.1 - before.1))
 }
 
-fn write_at(cluster: &Cluster<'_>, number: u16) -> Result<()> {
+pub(crate) fn write_at(cluster: &Cluster<'_>, number: u16) -> Result<()> {
     let mut client = Client::new(&cluster.address(number));
     let value = "x".repeat(VALUE_BYTES as usize);
     for key in 0..WRITES {

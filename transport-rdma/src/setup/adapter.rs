@@ -3,14 +3,15 @@
 use crate::chain::PIECES_MAX;
 use crate::link::SEND_DEPTH;
 use crate::proof::FenceProof;
+use crate::setup::probe::Shapes;
 use crate::setup::selection;
 use crate::wakeup::WAKEUPS_MAX;
 use quorate_ffi::verbs::{
     CompletionChannel, CompletionQueue, ConnectOptions, Device, Library, Listener, NewQueuePair,
-    PortState, ProtectionDomain, QueueDepths, VerbsError,
+    ProtectionDomain, QueueDepths, VerbsError,
 };
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::slice;
 use std::time::Duration;
 
 /// The default timeout for a request. When it expires, the connection epoch ends and the channel
@@ -49,14 +50,17 @@ const SPARE_COMPLETIONS: u32 = 8;
 /// automatically.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AdapterOptions {
-    /// The device name. Defaults to the device that has `address`, or otherwise the first device
-    /// with an active port and an IP address.
+    /// The name of the only device to use, or several names separated by commas. By default, each
+    /// peer gets a device on its subnet, and another one if that fails.
     pub device: Option<String>,
     /// The port number on the device, starting at 1. Defaults to any active port.
     pub port: Option<u8>,
-    /// The local IP address for all connections. If the device does not have this address, one of
-    /// its other addresses is used, preferring IPv4 to IPv6.
+    /// The local IP address for all connections, which also selects the device. It is ignored while
+    /// no device has it.
     pub address: Option<IpAddr>,
+    /// The address to use if others are no better.
+    #[doc(hidden)]
+    pub preferred_address: Option<IpAddr>,
     /// How long a request may go unanswered before the connection epoch ends. Defaults to 1 s.
     pub stall: Option<Duration>,
     /// The packets' traffic class: the DSCP followed by 2 ECN bits. Defaults to the host's setting.
@@ -70,7 +74,7 @@ pub struct AdapterOptions {
     pub buffer_pool_bytes: Option<usize>,
     /// Forbids the fallback to TCP. Defaults to `false`.
     ///
-    /// The replica then doesn't start unless the device exists and has an active port with an IP
+    /// The replica then doesn't start unless a device has an active port with an IP
     /// address. A link to a peer stays down for as long as RDMA doesn't work, whatever the peer's
     /// setting is, and `LinkStatus::last_error` says why. TCP is still needed for connection setup.
     /// Remote clients are not affected.
@@ -122,25 +126,28 @@ pub struct Adapter {
     domain: ProtectionDomain,
     channel: CompletionChannel,
     options: AdapterOptions,
-    /// Whether the driver fails requests with inline data.
-    inline_fails: AtomicBool,
-    /// The address that was used to select this device, or `None` if it was selected by name.
-    selected_by: Option<IpAddr>,
-    is_named: bool,
-    has_lost_address: AtomicBool,
 }
 
 impl Adapter {
-    /// Opens the device.
+    /// Opens the best device that `options` allow.
     ///
     /// # Errors
     /// Returns a [`VerbsError`] if there is no device or it cannot be opened. A port that is down
     /// is not an error, because channels use TCP until it comes up.
     pub fn open(library: &Library, options: &AdapterOptions) -> Result<Self, VerbsError> {
-        let device = match &options.device {
-            Some(name) => library.open(name)?,
-            None => selection::find_device(library, options.address)?,
+        let name = match options.device.clone().filter(|names| !names.contains(',')) {
+            Some(name) => name,
+            None => match selection::list(library, options, &[]) {
+                Ok(mut addresses) => addresses.swap_remove(0).device,
+                Err(
+                    VerbsError::PortDown { device, .. }
+                    | VerbsError::NoAddress { device }
+                    | VerbsError::NoGuid { device },
+                ) => device,
+                Err(error) => return Err(error),
+            },
         };
+        let device = library.open(name.trim())?;
         let domain = device.protection_domain()?;
         let channel = device.channel()?;
         Ok(Self {
@@ -149,10 +156,6 @@ impl Adapter {
             device,
             domain,
             channel,
-            inline_fails: AtomicBool::new(false),
-            selected_by: options.address.filter(|_| options.device.is_none()),
-            is_named: options.device.is_some(),
-            has_lost_address: AtomicBool::new(false),
         })
     }
 
@@ -183,31 +186,31 @@ impl Adapter {
         &self.channel
     }
 
-    /// Makes future connections send all data from registered memory instead of inline. Returns
-    /// whether that was already the case.
-    pub(crate) fn avoid_inline_data(&self) -> bool {
-        self.inline_fails.swap(true, Ordering::Relaxed)
-    }
-
     /// Creates a queue pair and its completion queue for a new connection, sized to fit the
     /// device's limits.
     ///
     /// # Errors
     /// [`VerbsError::Unsupported`] or [`VerbsError::Create`].
     pub fn queue_pair(&self) -> Result<(NewQueuePair, CompletionQueue), VerbsError> {
+        self.queue_pair_for(Shapes::ALL)
+    }
+
+    pub(crate) fn queue_pair_for(
+        &self,
+        shapes: Shapes,
+    ) -> Result<(NewQueuePair, CompletionQueue), VerbsError> {
         let limits = self.device.limits()?;
         let receives = WAKEUPS_MAX;
         let completions = limits.completions.saturating_sub(receives + SPARE_COMPLETIONS);
         let sends = SEND_DEPTH.min(limits.queue_depth).min(completions);
-        let pieces = (PIECES_MAX as u32).min(limits.pieces);
+        let pieces = if shapes.gathered { (PIECES_MAX as u32).min(limits.pieces) } else { 1 };
 
         let depth = sends + receives + SPARE_COMPLETIONS;
         let queue = self.device.completion_queue(depth, Some(&self.channel))?;
-        let inline_sizes =
-            if self.inline_fails.load(Ordering::Relaxed) { &[0][..] } else { &INLINE_BYTES };
-        // A device may not support all of its maximums at the same time, so try smaller shapes too.
-        let shapes = [(sends, pieces), (sends, 1), (sends.min(receives), 1)];
-        let mut attempts = shapes
+        let inline_sizes = if shapes.inline { &INLINE_BYTES } else { &[0][..] };
+        // A device may not support all of its maximums at the same time, so try smaller sizes too.
+        let sizes = [(sends, pieces), (sends, 1), (sends.min(receives), 1)];
+        let mut attempts = sizes
             .into_iter()
             .flat_map(|(sends, pieces)| {
                 inline_sizes.iter().map(move |&inline_bytes| QueueDepths {
@@ -229,59 +232,9 @@ impl Adapter {
     /// # Errors
     /// [`VerbsError::PortDown`] or [`VerbsError::NoAddress`].
     pub fn listen(&self) -> Result<Listener, VerbsError> {
-        let device = self.device.name().to_owned();
-        if let Some(address) = self.selected_by
-            && self.library.listen((address, 0).into()).is_ok_and(|it| self.is_on_other_device(&it))
-        {
-            self.has_lost_address.store(true, Ordering::Relaxed);
-            let why = format!("{address} has moved to another device");
-            return Err(VerbsError::NoAddress { device, why });
-        }
-
-        let number = self.options.port.or_else(|| selection::active_port(&self.device));
-        let port = self.device.port(number.unwrap_or(1))?;
-        if let PortState::Other(state) = port.state {
-            return Err(VerbsError::PortDown { device, port: port.number, state });
-        }
-
-        let mut why = "this host has no IP addresses to try".to_owned();
-        for address in selection::addresses(&self.device, self.options.address) {
-            match self.library.listen((address, 0).into()) {
-                Ok(listener) if self.is_on_selected_port(&listener) => return Ok(listener),
-                Ok(_) => {
-                    why = format!("{address} does not belong to an active port of this device")
-                }
-                Err(VerbsError::Connect { source, .. }) => {
-                    why = format!("cannot listen on {address}: {source}");
-                }
-                Err(error) => why = error.to_string(),
-            }
-        }
-        // During boot, we may have selected this device before any device had an address.
-        if !self.is_named
-            && let Ok(best) = selection::find_device(&self.library, None)
-            && best.name() != device
-            && selection::has_address(&self.library, &best)
-        {
-            self.has_lost_address.store(true, Ordering::Relaxed);
-        }
-        Err(VerbsError::NoAddress { device, why })
-    }
-
-    fn is_on_selected_port(&self, listener: &Listener) -> bool {
-        let number = listener.device_port();
-        listener.device_name().as_deref() == Some(self.device.name())
-            && self.options.port.is_none_or(|selected| selected == number)
-            && self.device.port(number).is_ok_and(|port| port.state == PortState::Active)
-    }
-
-    /// Whether the configured address has turned up on another device, which we should switch to.
-    pub(crate) fn has_lost_address(&self) -> bool {
-        self.has_lost_address.load(Ordering::Relaxed)
-    }
-
-    fn is_on_other_device(&self, listener: &Listener) -> bool {
-        listener.device_name().is_some_and(|name| name != self.device.name())
+        let addresses =
+            selection::list(&self.library, &self.options, slice::from_ref(&self.device))?;
+        self.library.listen((addresses[0].ip, 0).into())
     }
 }
 

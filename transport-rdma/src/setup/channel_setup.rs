@@ -1,8 +1,8 @@
 //! Sets up data channels, over RDMA if possible and over TCP otherwise.
 //!
 //! A connection epoch starts when the data channel's TCP connection comes up. The two ends then
-//! negotiate an RDMA connection. If that fails, the epoch uses TCP, and the end with the higher ID
-//! retries RDMA later. When a retry succeeds, the channel is reset so that its next epoch uses
+//! negotiate an RDMA connection. If that fails, a new epoch tries their next path. If none is
+//! left, the epoch uses TCP, and the end with the higher ID retries RDMA later. When a retry succeeds, the channel is reset so that its next epoch uses
 //! RDMA.
 //!
 //! If either end requires RDMA, everything works the same way, except that an epoch on TCP is never
@@ -12,12 +12,14 @@ use crate::link::{Cause, Failure};
 use crate::peer::{DataChannel, TcpPolicy};
 use crate::setup::end::Role;
 use crate::setup::error::SetupError;
-use crate::setup::handshake::{Attempt, Message, Offer};
+use crate::setup::handshake::{ADDRESSES_VERSION, Attempt, Message};
+use crate::setup::hardware::Slot;
 use crate::setup::negotiation::Negotiation;
 use crate::setup::reaper::Reaped;
+use crate::setup::routing::Routing;
 use crate::transport::RdmaTransport;
 use quorate_consensus::{Incarnation, NodeId};
-use quorate_transport::{Channel, Event, RegionId};
+use quorate_transport::{Channel, Event, RegionId, Transport};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -68,6 +70,7 @@ impl RdmaTransport {
         let peer = &mut self.peers[index];
         peer.epoch = Some(epoch);
         peer.attempt = Attempt::FIRST;
+        peer.exchanges_addresses = self.tcp.status(peer.id).wire_version >= Some(ADDRESSES_VERSION);
         peer.tcp_policy = if self.is_required { TcpPolicy::Forbidden } else { TcpPolicy::Unknown };
         if let Some(process) = self.tcp.peer_process(peer.id) {
             peer.on_process(process);
@@ -122,25 +125,23 @@ impl RdmaTransport {
         index: usize,
         attempt: Attempt,
     ) -> Result<Reaped<Negotiation>, SetupError> {
+        self.peers[index].paths.current = None;
         let peer = self.peers[index].id;
-        if let Some(reason) = self.regions.unfenced(peer) {
-            return Err(SetupError::Unfenced(reason));
+        let obstacle = match attempt {
+            Attempt::FIRST => self.hardware.blocked_by.clone(),
+            _ => self.peers[index].reason_to_rest(),
+        };
+        if let Some(reason) = self.regions.unfenced(peer).or(obstacle) {
+            return Err(SetupError::Declined(reason));
         }
         // Each peer has at most one negotiation and one registration.
         if self.reaper.is_behind(2 * self.peers.len()) {
             return Err(SetupError::CleanupPending);
         }
 
-        let open = self
-            .hardware
-            .get()
-            .ok_or_else(|| SetupError::NoDevice(self.hardware.reason_of_loss()))?;
         let role = if self.local > peer { Role::Dialer } else { Role::Acceptor };
-        let started =
-            Negotiation::start(Arc::clone(&open.adapter), &self.tasks, peer, role, attempt)?;
-        // Every attempt retries the registrations that failed or were lost with a device.
-        self.peers[index].is_registration_due = true;
-        Ok(self.reaper.own(started))
+        let routing = Routing::new(self.hardware.list(&self.tasks)?);
+        Ok(self.reaper.own(Negotiation::new(peer, role, attempt, routing)))
     }
 
     /// Gives up on RDMA for this epoch.
@@ -237,7 +238,17 @@ impl RdmaTransport {
         let peer = &mut self.peers[index];
         match message {
             Message::Hello { requires_rdma } => self.on_hello(index, requires_rdma, events),
-            Message::Offer(offer) => self.on_offer(index, offer),
+            Message::Addresses(attempt, addresses) => {
+                if let Some(routing) = self.join(index, attempt).and_then(Negotiation::routing_mut)
+                {
+                    routing.peer.get_or_insert(addresses);
+                }
+            }
+            Message::Offer(offer) => {
+                if let Some(negotiation) = self.join(index, offer.attempt) {
+                    negotiation.on_offer(offer);
+                }
+            }
             Message::ConnectSent(attempt) => {
                 if let Some(negotiation) = peer.negotiation_of(attempt) {
                     negotiation.on_connect_sent();
@@ -270,16 +281,10 @@ impl RdmaTransport {
         }
     }
 
-    /// Joins the attempt that the peer has offered, unless that attempt is over.
-    fn on_offer(&mut self, index: usize, offer: Offer) {
+    /// Joins the attempt that the peer has started, unless that attempt is over.
+    fn join(&mut self, index: usize, attempt: Attempt) -> Option<&mut Negotiation> {
         let peer = &mut self.peers[index];
-        let (id, attempt) = (peer.id, offer.attempt);
-        tracing::debug!(
-            peer = %id,
-            attempt = attempt.0,
-            address = %offer.address,
-            "received an RDMA offer"
-        );
+        let id = peer.id;
         if attempt > peer.attempt
             && let DataChannel::Tcp(negotiation) = &mut peer.channel
         {
@@ -299,17 +304,11 @@ impl RdmaTransport {
                     tracing::debug!(peer = %id, %reason, "declining an RDMA offer");
                     self.peers[index].last_error = reason.to_string();
                     self.send_message(index, &Message::Failed(attempt, reason.to_string()));
-                    return;
+                    return None;
                 }
             }
         }
-
-        match self.peers[index].negotiation_of(attempt) {
-            Some(negotiation) => negotiation.on_offer(offer),
-            None => {
-                tracing::debug!(peer = %id, "ignoring an RDMA offer for an attempt that is over")
-            }
-        }
+        self.peers[index].negotiation_of(attempt)
     }
 
     /// Ends an attempt that the peer has given up. Only the peer counts that as a failure, and it
@@ -353,6 +352,10 @@ impl RdmaTransport {
         tracing::debug!(peer = %peer.id, attempt = attempt.0, reason, "RDMA setup failed");
         peer.rdma_failed(reason, Duration::ZERO);
         self.statistics.rdma_failures += 1;
+        if attempt == Attempt::FIRST && !peer.avoids_rdma() {
+            // The next epoch tries another path.
+            return self.fail(index, &Failure { reason: reason.to_owned(), cause: Cause::Peer });
+        }
         self.send_message(index, &Message::Failed(attempt, reason.to_owned()));
         self.end_negotiation(index, now, events);
     }
@@ -375,6 +378,9 @@ impl RdmaTransport {
             let over_tcp = matches!(peer.channel, DataChannel::Tcp(None));
             if over_tcp && peer.retry_at.is_some_and(|at| at <= now) {
                 self.retry_rdma(index, now);
+            }
+            if let Err(error) = self.step_routing(index) {
+                self.fail_negotiation(index, &error.to_string(), now, events);
             }
             self.step_registration(index, now, events);
             self.step_negotiation(index, now, events);
@@ -403,24 +409,29 @@ impl RdmaTransport {
         let peer = &mut self.peers[index];
         let is_closing = self.closing.iter().any(|closing| closing.peer == peer.id);
         let awaits_driver = is_closing || peer.registering.is_some();
+        let device = peer.device;
         let Some(negotiation) = peer.negotiation_mut() else { return };
-        let Some(open) = self.hardware.get() else {
-            return self.fail_negotiation(index, &self.hardware.reason_of_loss(), now, events);
-        };
+        let open = self.hardware.get(device).map(|open| Arc::as_ptr(&open.adapter));
 
         let mut messages = Vec::new();
-        let result = if awaits_driver && negotiation.is_before_offer() {
+        let result = if negotiation.adapter().is_some_and(|used| Some(Arc::as_ptr(used)) != open) {
+            Err(SetupError::DeviceLost)
+        } else if awaits_driver && negotiation.is_creating() {
             negotiation.check_deadline(now)
         } else {
             negotiation.advance(&self.tasks, now, &mut messages)
         };
         let is_complete = negotiation.is_complete();
-        if matches!(result, Err(SetupError::Inline)) {
-            open.adapter.avoid_inline_data();
+        if let Err(error @ SetupError::Shape(shape)) = &result {
+            let Slot { name, provider, shapes, .. } = &mut self.hardware.slots[device];
+            if *shapes != shapes.without(*shape) {
+                *shapes = shapes.without(*shape);
+                tracing::info!(device = *name, provider = *provider, "{error}");
+            }
             if negotiation.attempt == Attempt::FIRST {
-                // The next attempt won't use inline data, so there is no need to fall back to TCP.
-                let reason = SetupError::Inline.to_string();
-                return self.fail(index, &Failure { reason, cause: Cause::Peer });
+                // The next attempt can do without that shape, so there is no need for TCP.
+                return self
+                    .fail(index, &Failure { reason: error.to_string(), cause: Cause::Peer });
             }
         }
 
@@ -438,6 +449,9 @@ impl RdmaTransport {
             self.send_message(index, &message);
         }
         match result {
+            Err(error @ SetupError::WrongBytes) => {
+                self.fail_negotiation(index, &self.on_device(index, &error), now, events);
+            }
             Err(reason) => self.fail_negotiation(index, &reason.to_string(), now, events),
             Ok(()) if is_complete => self.on_rdma_proved(index, now, events),
             Ok(()) => {}
@@ -452,7 +466,9 @@ impl RdmaTransport {
             DataChannel::Connecting(mut negotiation) => {
                 let Some(link) = negotiation.finish(now) else { return };
                 let (pair, setup) = (link.pair_number(), negotiation.elapsed());
-                tracing::info!(peer = peer.id.0, pair, ?setup, "data channel uses RDMA");
+                let device = &self.hardware.slots[peer.device].name;
+                tracing::info!(peer = peer.id.0, device, pair, ?setup, "data channel uses RDMA");
+                peer.paths.on_proved();
                 peer.channel = DataChannel::Rdma(Box::new(link));
                 peer.last_error.clear();
                 self.statistics.rdma_channels += 1;

@@ -9,6 +9,7 @@
 use crate::mailbox;
 use crate::setup::adapter::{Adapter, HOST_TIMEOUT};
 use crate::setup::error::SetupError;
+use crate::setup::probe::Shapes;
 use crate::wakeup::WAKEUPS_MAX;
 use quorate_ffi::memory::SharedMemory;
 use quorate_ffi::verbs::{
@@ -36,6 +37,7 @@ pub(crate) struct NewEnd {
     pair: NewQueuePair,
     queue: CompletionQueue,
     pub(crate) mailbox: MemoryRegion,
+    second_source: MemoryRegion,
     /// The dialer only uses this to find its own address.
     pub(crate) listener: Listener,
 }
@@ -47,6 +49,8 @@ pub(crate) struct End {
     pub(crate) connection: Connection,
     pub(crate) queue: CompletionQueue,
     pub(crate) mailbox: MemoryRegion,
+    /// Lets the probe gather from two registrations.
+    pub(crate) second_source: MemoryRegion,
     pub(crate) address: IpAddr,
     pub(crate) port: u8,
     pub(crate) message_bytes: usize,
@@ -59,6 +63,7 @@ pub(crate) struct WaitingEnd {
     awaited: Awaited,
     queue: CompletionQueue,
     mailbox: MemoryRegion,
+    second_source: MemoryRegion,
     address: IpAddr,
     port: u8,
 }
@@ -82,21 +87,36 @@ pub(crate) struct Rendezvous {
 }
 
 impl NewEnd {
-    pub(crate) fn create(adapter: &Adapter) -> Result<Self, VerbsError> {
-        let listener = adapter.listen()?;
-        let memory = SharedMemory::new(mailbox::BYTES)
-            .map_err(|source| VerbsError::Register { length: mailbox::BYTES, source })?;
+    pub(crate) fn create(
+        adapter: &Adapter,
+        address: IpAddr,
+        shapes: Shapes,
+    ) -> Result<Self, VerbsError> {
+        let listener = adapter.library().listen((address, 0).into())?;
+        let register = |length, access| {
+            let memory = SharedMemory::new(length)
+                .map_err(|source| VerbsError::Register { length, source })?;
+            adapter.domain().register(&memory, access)
+        };
         // On iWARP, the local target of a read also needs remote write permission.
-        let mailbox = adapter.domain().register(&memory, Access::RemoteReadWrite)?;
-        let (pair, queue) = adapter.queue_pair()?;
-        Ok(Self { pair, queue, mailbox, listener })
+        let mailbox = register(mailbox::BYTES, Access::RemoteReadWrite)?;
+        let second_source = register(mailbox::PROBE_BYTES, Access::Source)?;
+        let (pair, queue) = adapter.queue_pair_for(shapes)?;
+        Ok(Self { pair, queue, mailbox, second_source, listener })
     }
 
     /// Starts to wait for the peer's request. Unlike the other calls, this one doesn't block.
     pub(crate) fn listen(self) -> WaitingEnd {
-        let Self { pair, queue, mailbox, listener } = self;
+        let Self { pair, queue, mailbox, second_source, listener } = self;
         let (address, port) = (listener.local_addr().ip(), listener.device_port());
-        WaitingEnd { awaited: Awaited::Request(listener, pair), queue, mailbox, address, port }
+        WaitingEnd {
+            awaited: Awaited::Request(listener, pair),
+            queue,
+            mailbox,
+            second_source,
+            address,
+            port,
+        }
     }
 
     /// Finds a route to the peer, and sends the connection request.
@@ -105,7 +125,7 @@ impl NewEnd {
         adapter: &Adapter,
         with: &Rendezvous,
     ) -> Result<WaitingEnd, SetupError> {
-        let Self { pair, queue, mailbox, listener } = self;
+        let Self { pair, queue, mailbox, second_source, listener } = self;
         let (address, port) = (listener.local_addr().ip(), listener.device_port());
         drop(listener);
 
@@ -127,14 +147,21 @@ impl NewEnd {
 
         let pair = post_receives(route.init(pair)?, &mailbox)?;
         let dialing = route.request(pair, &with.nonce.to_le_bytes())?;
-        Ok(WaitingEnd { awaited: Awaited::Reply(dialing), queue, mailbox, address, port })
+        Ok(WaitingEnd {
+            awaited: Awaited::Reply(dialing),
+            queue,
+            mailbox,
+            second_source,
+            address,
+            port,
+        })
     }
 }
 
 impl WaitingEnd {
     /// Waits for the peer's packet, and connects the queue pair. An acceptor also sends its reply.
     pub(crate) fn connect(self, adapter: &Adapter, with: &Rendezvous) -> Result<End, SetupError> {
-        let Self { queue, mailbox, awaited, address, port } = self;
+        let Self { queue, mailbox, second_source, awaited, address, port } = self;
         let timeout = adapter.options().network_timeout();
         let (pair, connection) = match awaited {
             Awaited::Request(mut listener, pair) => {
@@ -169,7 +196,17 @@ impl WaitingEnd {
 
         let message_bytes = adapter.device().port(port)?.message_bytes as usize;
         let is_iwarp = adapter.device().is_iwarp();
-        Ok(End { pair, connection, queue, mailbox, address, port, message_bytes, is_iwarp })
+        Ok(End {
+            pair,
+            connection,
+            queue,
+            mailbox,
+            second_source,
+            address,
+            port,
+            message_bytes,
+            is_iwarp,
+        })
     }
 }
 
@@ -220,10 +257,12 @@ mod tests {
     /// dialer is given as its own nonce and the one that it expects. Returns which of them
     /// connected.
     fn dial<const COUNT: usize>(dialers: [(u64, u64); COUNT]) -> [bool; COUNT] {
-        let device = Some(Fabric::new(1).name().to_owned());
+        let fabric = Fabric::new(1);
+        let device = Some(fabric.name().to_owned());
         let options = AdapterOptions { device, ..AdapterOptions::default() };
         let adapter = &Adapter::open(&Fabric::library(), &options).unwrap();
-        let acceptor = NewEnd::create(adapter).unwrap();
+        let create = || NewEnd::create(adapter, fabric.address(), Shapes::ALL).unwrap();
+        let acceptor = create();
         let owner = Arc::new(OnceLock::new());
         let peer = acceptor.listener.local_addr();
         let with = |(nonce, peer_nonce)| Rendezvous {
@@ -237,7 +276,7 @@ mod tests {
         std::thread::scope(|scope| {
             let _accepted = scope.spawn(move || acceptor.listen().connect(adapter, &accepting));
             dialers.map(with).map(|with| {
-                let end = NewEnd::create(adapter).unwrap().dial(adapter, &with).unwrap();
+                let end = create().dial(adapter, &with).unwrap();
                 end.connect(adapter, &with).is_ok()
             })
         })

@@ -1,6 +1,7 @@
 //! Errors during RDMA connection setup. The link reports the message in its status.
 
 use crate::setup::negotiation::Step;
+use crate::setup::probe::Shape;
 use quorate_ffi::verbs::{PostFailure, Status, VerbsError};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,10 +19,30 @@ pub(crate) enum SetupError {
     #[error(transparent)]
     Post(PostFailure),
     #[error(
-        "the RDMA driver does not support inline data, so the connection is being set up again \
-         without it. No action is needed"
+        "the RDMA driver mishandles {}, so the connection is being set up again without them",
+        .0.name()
     )]
-    Inline,
+    Shape(Shape),
+    #[error(
+        "the new RDMA connection delivered wrong bytes, even for the simplest request. Upgrade \
+         rdma-core and the NIC's firmware on both hosts"
+    )]
+    WrongBytes,
+    #[error(
+        "one host has only IPv4 addresses on its RDMA devices, and the other only IPv6. Give both \
+         an address of the same family"
+    )]
+    NoCommonFamily,
+    /// The string says why the last path has failed.
+    #[error("no other RDMA path to the peer is left{}{}", if .0.is_empty() { "" } else { ": " }, .0)]
+    NoPath(String),
+    #[error(
+        "cannot register the RDMA device with epoll: {0}. Check the free memory and the sysctl \
+         fs.epoll.max_user_watches"
+    )]
+    Watch(std::io::Error),
+    #[error("the RDMA device was reset or removed. Check `rdma link` and `dmesg`")]
+    DeviceLost,
     #[error("RDMA setup timed out after {timeout:?}, {}", step.explanation())]
     Timeout { step: Step, timeout: Duration },
     #[error(
@@ -40,12 +61,11 @@ pub(crate) enum SetupError {
          limits"
     )]
     Thread { error: std::io::Error },
-    /// The device is gone. The string says why.
+    /// No attempt can be made for now. The string says why.
     #[error("{0}")]
-    NoDevice(String),
-    /// An earlier connection's write access could not be revoked. The string says why.
-    #[error("{0}")]
-    Unfenced(String),
+    Declined(String),
+    #[error(transparent)]
+    Start(#[from] crate::StartError),
     #[error(transparent)]
     Verbs(#[from] VerbsError),
     #[error(transparent)]

@@ -4,6 +4,7 @@
 
 use crate::control::Invitation;
 use crate::regions::Grant;
+use crate::setup::paths::{Addresses, Candidate};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::checksum;
 use quorate_ffi::verbs::Remote;
@@ -15,11 +16,16 @@ const GRANT_BYTES: usize = 24;
 const GRANTS_MAX: usize = 1024;
 const REASON_BYTES_MAX: usize = 400;
 
+/// The first wire version that has [`Message::Addresses`].
+pub(crate) const ADDRESSES_VERSION: u8 = 6;
+
 /// A handshake message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Message {
     /// The first message of each epoch.
     Hello { requires_rdma: bool },
+    /// The first message of an attempt.
+    Addresses(Attempt, Addresses),
     /// Parameters of the sender's end of an RDMA connection.
     Offer(Offer),
     /// The sender has put its connection request, or its reply to ours, on the RDMA network.
@@ -105,6 +111,10 @@ impl Message {
                 bytes.put_u8(2);
                 bytes.put_u8(u8::from(*requires_rdma));
             }
+            Self::Addresses(attempt, addresses) => {
+                put_attempt(&mut bytes, 10, *attempt);
+                put_addresses(&mut bytes, addresses);
+            }
             Self::ConnectSent(attempt) => put_attempt(&mut bytes, 3, *attempt),
             Self::ProbeArrived(attempt) => put_attempt(&mut bytes, 4, *attempt),
             Self::Failed(attempt, reason) => {
@@ -165,6 +175,7 @@ impl Message {
             7 => Self::RequestGrant(RegionId(take(&mut bytes, 4)?.get_u32_le())),
             8 => Self::DenyGrant(RegionId(take(&mut bytes, 4)?.get_u32_le())),
             9 => Self::ForgetKey(RegionId(take(&mut bytes, 4)?.get_u32_le())),
+            10 => Self::Addresses(take_attempt(&mut bytes)?, take_addresses(&mut bytes)?),
             20 => Self::Invitation(take_invitation(&mut bytes)?),
             21 => Self::NoInvitation(take_text(&mut bytes)?),
             _ => return Err(DecodeError::Malformed),
@@ -195,15 +206,34 @@ fn put_grant(bytes: &mut BytesMut, grant: &Grant) {
     bytes.put_u64_le(grant.length);
 }
 
+fn put_ip(bytes: &mut BytesMut, ip: IpAddr) {
+    bytes.put_slice(&match ip {
+        IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
+        IpAddr::V6(v6) => v6.octets(),
+    });
+}
+
+fn put_addresses(bytes: &mut BytesMut, addresses: &Addresses) {
+    bytes.put_u8(addresses.wants_simple_requests.into());
+    bytes.put_u8(addresses.candidates.len() as u8);
+    for Candidate { ip, prefix, nic } in &addresses.candidates {
+        put_ip(bytes, *ip);
+        bytes.put_slice(&[*prefix, *nic]);
+    }
+    let demerits = addresses.demerits.iter().take(u8::MAX.into());
+    bytes.put_u8(demerits.len() as u8);
+    for (path, demerits) in demerits {
+        path.iter().for_each(|ip| put_ip(bytes, *ip));
+        bytes.put_u32_le(*demerits);
+    }
+}
+
 fn put_offer(bytes: &mut BytesMut, offer: &Offer) {
     let Offer { attempt, nonce, address, mailbox, grants } = offer;
     bytes.put_u32_le(attempt.0);
     bytes.put_u64_le(*nonce);
 
-    bytes.put_slice(&match address.ip() {
-        IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
-        IpAddr::V6(v6) => v6.octets(),
-    });
+    put_ip(bytes, address.ip());
     bytes.put_u16_le(address.port());
     bytes.put_u64_le(mailbox.address);
     bytes.put_u32_le(mailbox.key);
@@ -223,6 +253,24 @@ fn take<'b>(bytes: &mut &'b [u8], length: usize) -> Result<&'b [u8], DecodeError
 
 fn take_attempt(bytes: &mut &[u8]) -> Result<Attempt, DecodeError> {
     Ok(Attempt(take(bytes, 4)?.get_u32_le()))
+}
+
+fn take_ip(bytes: &mut &[u8]) -> Result<IpAddr, DecodeError> {
+    Ok(Ipv6Addr::from_bits(take(bytes, 16)?.get_u128()).to_canonical())
+}
+
+fn take_addresses(bytes: &mut &[u8]) -> Result<Addresses, DecodeError> {
+    let wants_simple_requests = take(bytes, 1)?.get_u8() != 0;
+    let mut addresses = Addresses { wants_simple_requests, ..Addresses::default() };
+    for _ in 0..take(bytes, 1)?.get_u8() {
+        let (ip, mut rest) = (take_ip(bytes)?, take(bytes, 2)?);
+        addresses.candidates.push(Candidate { ip, prefix: rest.get_u8(), nic: rest.get_u8() });
+    }
+    for _ in 0..take(bytes, 1)?.get_u8() {
+        let path = [take_ip(bytes)?, take_ip(bytes)?];
+        addresses.demerits.insert(path, take(bytes, 4)?.get_u32_le());
+    }
+    Ok(addresses)
 }
 
 fn take_text(bytes: &mut &[u8]) -> Result<String, DecodeError> {
@@ -249,7 +297,7 @@ fn take_offer(bytes: &mut &[u8]) -> Result<Offer, DecodeError> {
     let attempt = take_attempt(bytes)?;
     let mut fields = take(bytes, 40)?;
     let nonce = fields.get_u64_le();
-    let ip = Ipv6Addr::from_bits(fields.get_u128()).to_canonical();
+    let ip = take_ip(&mut fields)?;
     let address = SocketAddr::new(ip, fields.get_u16_le());
     let mailbox = Remote { address: fields.get_u64_le(), key: fields.get_u32_le() };
 
@@ -272,6 +320,11 @@ mod tests {
         let mailbox = Remote { address: 77, key: 88 };
         let attempt = Attempt(9);
         let offer = Offer { attempt, nonce: 1, address, mailbox, grants: vec![grant; 3] };
+        let addresses = Addresses {
+            candidates: vec![Candidate { ip: address.ip(), prefix: 24, nic: 1 }],
+            demerits: [([address.ip(), Ipv6Addr::LOCALHOST.into()], 2)].into(),
+            wants_simple_requests: true,
+        };
         vec![
             Message::Offer(offer),
             Message::Hello { requires_rdma: true },
@@ -284,6 +337,7 @@ mod tests {
             Message::ForgetKey(RegionId(7)),
             Message::Invitation(Invitation { address: "[::1]:7".parse().unwrap(), token: [3; 16] }),
             Message::NoInvitation("no address".into()),
+            Message::Addresses(attempt, addresses),
         ]
     }
 

@@ -1,39 +1,49 @@
-//! Tracks the transport's RDMA device, which can come and go.
+//! Tracks the transport's RDMA devices, which can come and go.
 //!
-//! Running without a device is a normal state. The device may be missing at startup, for example
-//! after a kernel update that left out its driver. It can disappear because of a firmware update, a
-//! driver reload, a PCI error or the removal of a virtual function. A bond can also move our
-//! address to a different device. We therefore select the device from scratch every time we try to
-//! open one.
+//! Running without a device is a normal state. It may be missing at startup, for example after a
+//! kernel update that left out its driver. It can disappear because of a firmware update, a driver
+//! reload, a PCI error or the removal of a virtual function. Each connection attempt therefore
+//! looks for devices anew. Except for the first, a device is opened only once an attempt has chosen
+//! it, because an open device pins memory.
 
-use crate::peer::{RETRY_MAX, RETRY_MIN};
 use crate::proof::{self, FenceProof};
+use crate::setup::error::SetupError;
+use crate::setup::probe::Shapes;
 use crate::setup::reaper::Reaper;
+use crate::setup::selection::{self, LocalAddress};
 use crate::setup::tasks::{Task, Tasks};
-use crate::staging::Staging;
+use crate::staging::{STAGING_BYTES, Staging};
 use crate::{Adapter, AdapterOptions, StartError};
-use quorate_ffi::verbs::{Library, ProtectionDomain, VerbsError, memlock_limit};
+use quorate_ffi::verbs::{Library, VerbsError, lockable_bytes, memlock_limit};
 use quorate_transport::BufferPool;
-use rustix::process::{Resource, getrlimit};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 /// The most that a replica's own callers can have in flight.
 const DEFAULT_POOL_BYTES: usize = 32 << 20;
 
+pub(crate) type Listing = Task<Result<Vec<LocalAddress>, VerbsError>>;
+
 #[derive(Debug)]
 pub(crate) struct Hardware {
     library: Library,
-    options: AdapterOptions,
-    /// The pool outlives any one device, and is registered again with each new one.
+    pub(crate) options: AdapterOptions,
+    /// The pool outlives any one device, and is registered with each.
     pub(crate) pool: Option<Arc<BufferPool>>,
+    /// Every device that was ever chosen. Others refer to it by its index.
+    pub(crate) slots: Vec<Slot>,
+    /// Set while the connection manager is unavailable. Finding that out can take seconds, which
+    /// only a background attempt may spend.
+    pub(crate) blocked_by: Option<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Slot {
+    pub(crate) name: String,
+    /// Empty until the device has been opened.
+    pub(crate) provider: String,
+    /// Those that have never failed a probe.
+    pub(crate) shapes: Shapes,
     state: State,
-    /// Delay before the next attempt to open the lost device.
-    retry_after: Duration,
-    /// Why the device was lost, or why the last attempt to open it failed.
-    last_error: String,
-    /// Whether the lost device failed requests with inline data.
-    inline_failed: bool,
 }
 
 /// An open device, and the memory that it sends from.
@@ -43,11 +53,12 @@ pub(crate) struct Open {
     pub(crate) staging: Staging,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum State {
-    Open(Open),
-    Lost { retry_at: Instant },
+    #[default]
+    Closed,
     Opening(Task<Result<Open, StartError>>),
+    Open(Open),
 }
 
 impl Open {
@@ -57,6 +68,7 @@ impl Open {
         library: &Library,
         options: &AdapterOptions,
         pool: Option<&BufferPool>,
+        is_first: bool,
     ) -> Result<Self, StartError> {
         let adapter = Adapter::open(library, options)?;
         let mut staging = Staging::new(adapter.domain())?;
@@ -64,9 +76,9 @@ impl Open {
 
         if let Some(pool) = pool {
             let mut pin = || staging.register_pool(adapter.domain(), pool);
-            if options.buffer_pool_bytes.is_some() {
+            if options.buffer_pool_bytes.is_some() && is_first {
                 pin()?;
-            } else if would_starve_links(getrlimit(Resource::Memlock).current) || pin().is_err() {
+            } else if would_starve_links(lockable_bytes()) || pin().is_err() {
                 tracing::info!(
                     limit = memlock_limit(),
                     "locked memory is short, so as the leader this replica copies each batch once \
@@ -78,132 +90,132 @@ impl Open {
     }
 }
 
-/// Whether pinning the default pool could leave too little of the locked memory `limit` for rings
-/// and client connections, which are pinned later and matter more.
-///
-/// If the pool alone exceeds the limit, it is safe to try. That only succeeds for a process that is
-/// exempt from the limit (`CAP_IPC_LOCK`).
-fn would_starve_links(limit: Option<u64>) -> bool {
-    const SPARE_BYTES: u64 = 256 << 20;
-    let pool_bytes = DEFAULT_POOL_BYTES as u64;
-    limit.is_some_and(|limit| (pool_bytes..pool_bytes + SPARE_BYTES).contains(&limit))
+/// Whether pinning the default pool could leave too little of the `lockable` memory for rings and
+/// client connections, which are pinned later and matter more.
+fn would_starve_links(lockable: Option<u64>) -> bool {
+    const SPARE_BYTES: usize = (256 << 20) - STAGING_BYTES;
+    lockable.is_some_and(|bytes| bytes < (DEFAULT_POOL_BYTES + SPARE_BYTES) as u64)
+}
+
+impl Slot {
+    fn new(name: &str) -> Self {
+        let (name, provider) = (name.to_owned(), String::new());
+        Self { name, provider, shapes: Shapes::ALL, state: State::Closed }
+    }
+
+    fn on_opened(&mut self, open: Open) {
+        self.provider = open.adapter.device().provider();
+        self.state = State::Open(open);
+    }
 }
 
 impl Hardware {
+    /// Opens the best device, so that errors which need the operator prevent the start.
     pub(crate) fn open(library: &Library, options: &AdapterOptions) -> Result<Self, StartError> {
         let length = options.buffer_pool_bytes.unwrap_or(DEFAULT_POOL_BYTES);
         let pool = (length > 0).then(|| BufferPool::new(length)).transpose();
         let pool = pool.map_err(|source| VerbsError::Register { length, source })?;
-
-        let (state, last_error) = match Open::new(library, options, pool.as_deref()) {
-            Ok(open) => (State::Open(open), String::new()),
-            Err(error) if error.is_transient() && options.required => {
-                return Err(StartError::Required(Box::new(error)));
-            }
-            Err(error) if error.is_transient() => {
-                tracing::warn!(
-                    %error,
-                    "no usable RDMA device, so this replica uses TCP until one appears"
-                );
-                (State::Lost { retry_at: Instant::now() + RETRY_MIN }, error.to_string())
-            }
-            Err(error) => return Err(error),
-        };
-
-        // The device that reappears after a reset could be a different NIC or have different
-        // firmware.
+        // Another device, or one that reappears after a reset, has to pass its own test.
         let fence_proof = match options.fence_proof {
             FenceProof::NotRequired => FenceProof::NotRequired,
             FenceProof::Required | FenceProof::StoredIn(_) => FenceProof::Required,
         };
-        Ok(Self {
+        let mut hardware = Self {
             library: library.clone(),
             options: AdapterOptions { fence_proof, ..options.clone() },
             pool,
-            state,
-            retry_after: RETRY_MIN,
-            last_error,
-            inline_failed: false,
+            slots: Vec::new(),
+            blocked_by: None,
+        };
+
+        match hardware.open_first(options) {
+            Ok(()) => {}
+            Err(error) if !error.is_transient() => return Err(error),
+            Err(error) if options.required => return Err(StartError::Required(Box::new(error))),
+            Err(error) => {
+                if let StartError::Verbs(error) = &error {
+                    hardware.on_listed(Some(error));
+                }
+                tracing::warn!(
+                    %error,
+                    "RDMA is configured but unavailable, so replication uses TCP for now"
+                );
+            }
+        }
+        Ok(hardware)
+    }
+
+    fn open_first(&mut self, options: &AdapterOptions) -> Result<(), StartError> {
+        let open = Open::new(&self.library, options, self.pool.as_deref(), true)?;
+        let listening = open.adapter.listen();
+        self.slots.push_mut(Slot::new(open.adapter.device().name())).on_opened(open);
+        Ok(listening.map(drop)?)
+    }
+
+    /// The device with this index, if it is open.
+    #[inline]
+    pub(crate) fn get(&self, device: usize) -> Option<&Open> {
+        match &self.slots.get(device)?.state {
+            State::Open(open) => Some(open),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn get_mut(&mut self, device: usize) -> Option<&mut Open> {
+        match &mut self.slots.get_mut(device)?.state {
+            State::Open(open) => Some(open),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn open_devices(&self) -> impl Iterator<Item = &Open> {
+        (0..self.slots.len()).filter_map(|device| self.get(device))
+    }
+
+    /// Starts to look for the addresses that are usable now.
+    pub(crate) fn list(&self, tasks: &Tasks) -> Result<Listing, SetupError> {
+        let open = Vec::from_iter(self.open_devices().map(|open| open.adapter.device().clone()));
+        let (library, options) = (self.library.clone(), self.options.clone());
+        tasks.start(move || selection::list(&library, &options, &open))
+    }
+
+    pub(crate) fn on_listed(&mut self, error: Option<&VerbsError>) {
+        let blocked = error.filter(|error| matches!(error, VerbsError::NoConnectionManager(_)));
+        self.blocked_by = blocked.map(ToString::to_string);
+    }
+
+    /// Returns the index of the device `name`.
+    pub(crate) fn index_of(&mut self, name: &str) -> usize {
+        self.slots.iter().position(|slot| slot.name == name).unwrap_or_else(|| {
+            self.slots.push(Slot::new(name));
+            self.slots.len() - 1
         })
     }
 
-    /// The device, unless it was lost.
-    pub(crate) const fn get(&self) -> Option<&Open> {
-        match &self.state {
-            State::Open(open) => Some(open),
-            _ => None,
+    /// Drives the opening of a device that is not open. Returns whether it is now.
+    pub(crate) fn step_opening(
+        &mut self,
+        device: usize,
+        tasks: &Tasks,
+    ) -> Result<bool, SetupError> {
+        let slot = &mut self.slots[device];
+        if let State::Opening(task) = &slot.state {
+            let Some(opened) = task.take() else { return Ok(false) };
+            slot.state = State::Closed;
+            slot.on_opened(opened?);
+            return Ok(true);
         }
+        let options = AdapterOptions { device: Some(slot.name.clone()), ..self.options.clone() };
+        let (library, pool) = (self.library.clone(), self.pool.clone());
+        let open = move || Open::new(&library, &options, pool.as_deref(), false);
+        slot.state = State::Opening(tasks.start(open)?);
+        Ok(false)
     }
 
-    pub(crate) const fn get_mut(&mut self) -> Option<&mut Open> {
-        match &mut self.state {
-            State::Open(open) => Some(open),
-            _ => None,
-        }
-    }
-
-    /// Why there is no device.
-    pub(crate) fn reason_of_loss(&self) -> String {
-        self.last_error.clone()
-    }
-
-    pub(crate) fn domain(&self) -> Option<&ProtectionDomain> {
-        self.get().map(|open| open.adapter.domain())
-    }
-
-    /// Closes the lost device. The caller must have released all objects on it.
-    pub(crate) fn close(&mut self, reason: &str, reaper: &Reaper, now: Instant) {
-        self.inline_failed = self.get().is_some_and(|open| open.adapter.avoid_inline_data());
-        self.retry_after = RETRY_MIN;
-        reason.clone_into(&mut self.last_error);
-        let lost = State::Lost { retry_at: now + self.retry_after };
-        reaper.destroy(std::mem::replace(&mut self.state, lost));
-    }
-
-    /// Tries to reopen the lost device if a retry is due. Returns whether it is open again.
-    pub(crate) fn reopen(&mut self, tasks: &Tasks, now: Instant) -> bool {
-        let failure = match &self.state {
-            State::Lost { retry_at } if *retry_at <= now => {
-                let library = self.library.clone();
-                let options = self.options.clone();
-                let pool = self.pool.clone();
-                match tasks.start(move || Open::new(&library, &options, pool.as_deref())) {
-                    Ok(task) => {
-                        self.state = State::Opening(task);
-                        return false;
-                    }
-                    Err(error) => error.to_string(),
-                }
-            }
-            State::Opening(task) => match task.take() {
-                Some(Ok(open)) => {
-                    if self.inline_failed {
-                        open.adapter.avoid_inline_data();
-                    }
-                    self.state = State::Open(open);
-                    return true;
-                }
-                Some(Err(error)) => error.to_string(),
-                None => return false,
-            },
-            _ => return false,
-        };
-
-        if failure != self.last_error {
-            tracing::warn!(reason = failure, "still no usable RDMA device");
-            self.last_error = failure;
-        }
-        self.retry_after = (self.retry_after * 2).min(RETRY_MAX);
-        self.state = State::Lost { retry_at: now + self.retry_after };
-        false
-    }
-
-    /// Time of the next attempt to open the lost device.
-    pub(crate) const fn retry_at(&self) -> Option<Instant> {
-        match &self.state {
-            State::Lost { retry_at } => Some(*retry_at),
-            _ => None,
-        }
+    /// Closes a device. The caller must have released all objects on it.
+    pub(crate) fn close(&mut self, device: usize, reaper: &Reaper) {
+        reaper.destroy(std::mem::take(&mut self.slots[device].state));
     }
 }
 
@@ -213,7 +225,7 @@ mod tests {
 
     #[test]
     fn pool_leaves_room_for_links() {
-        let limits = [None, Some(8 << 20), Some(64 << 20), Some(1 << 30)];
-        assert_eq!(limits.map(would_starve_links), [false, false, true, false]);
+        let lockable = [None, Some(64 << 20), Some(280 << 20), Some(1 << 30)];
+        assert_eq!(lockable.map(would_starve_links), [false, true, false, false]);
     }
 }

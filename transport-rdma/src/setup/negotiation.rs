@@ -1,13 +1,14 @@
 //! Negotiates an RDMA connection over the data channel's TCP connection.
 //!
 //! ```text
+//!  Addresses        both ends   from which both choose the same path (`routing.rs`)
 //!  Offer            both ends   nonce, address, mailbox and grants of the sender
 //!  (request)        dialer      through the connection manager, with the dialer's nonce
 //!  ConnectSent      dialer
 //!  (reply)          acceptor    through the connection manager, with the acceptor's nonce
 //!  ConnectSent      acceptor
-//!  (probe)          dialer      one request of each kind that a connection uses
-//!  ProbeArrived     dialer      the sender's probe was acknowledged
+//!  (probe)          dialer      one request of each shape that a link uses (`probe.rs`)
+//!  ProbeArrived     dialer      the sender's probe has passed
 //!  (probe)          acceptor    with iWARP it must not send first (RFC 5044, section 7.1.2)
 //!  ProbeArrived     acceptor
 //! ```
@@ -27,42 +28,16 @@ use crate::setup::adapter::{Adapter, HOST_TIMEOUT};
 use crate::setup::end::{End, NewEnd, Rendezvous, Role, WaitingEnd};
 use crate::setup::error::SetupError;
 use crate::setup::handshake::{Attempt, Message, Offer};
+use crate::setup::probe::{Probe, Shapes};
+use crate::setup::routing::Routing;
 use crate::setup::tasks::{Task, Tasks};
-use crate::wakeup::{PROBE_IMMEDIATE, PROBE_SEND_BYTES};
 use quorate_consensus::NodeId;
-use quorate_ffi::verbs::{Completion, Notify, Poster, Remote, Source, Status, VerbsError};
+use quorate_ffi::verbs::{Completion, Notify, Remote, Status, VerbsError};
 use quorate_transport::Wake;
 use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-
-/// The feature that a probe request tests. The discriminant is used as the request's ID, and is
-/// higher than all receive IDs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Feature {
-    Write = 1 << 16,
-    Read,
-    Inline,
-    Immediate,
-    Send,
-}
-
-impl Feature {
-    fn from_id(id: u64) -> Self {
-        let others = [Self::Read, Self::Inline, Self::Immediate, Self::Send];
-        others.into_iter().find(|feature| *feature as u64 == id).unwrap_or(Self::Write)
-    }
-
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Write => "RDMA writes (IBV_WR_RDMA_WRITE)",
-            Self::Send => "sends (IBV_WR_SEND)",
-            Self::Read => "RDMA reads (IBV_WR_RDMA_READ)",
-            Self::Inline => "inline data (IBV_SEND_INLINE)",
-            Self::Immediate => "writes with immediate (IBV_WR_RDMA_WRITE_WITH_IMM)",
-        }
-    }
-}
 
 /// What a negotiation is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,8 +55,8 @@ impl Step {
     pub(crate) const fn explanation(self) -> &'static str {
         match self {
             Self::Prepare => {
-                "while this host was creating a queue pair, registering memory or tearing down an \
-                 earlier connection. Check its load, and `dmesg` for driver errors"
+                "while this host was opening its device, creating a queue pair, registering memory \
+                 or tearing down an earlier connection. Check its load, and `dmesg` for driver errors"
             }
             Self::PeerOffer => {
                 "while waiting for the peer's connection offer. Check the peer's load and its log"
@@ -112,8 +87,9 @@ pub(crate) struct Negotiation {
     peer: NodeId,
     pub(crate) attempt: Attempt,
     nonce: u64,
-    role: Role,
-    adapter: Arc<Adapter>,
+    pub(crate) role: Role,
+    /// `None` until the path is settled.
+    adapter: Option<Arc<Adapter>>,
     /// See [`Rendezvous::peer_sent_at`].
     peer_sent_at: Arc<OnceLock<Instant>>,
     started: Instant,
@@ -123,19 +99,18 @@ pub(crate) struct Negotiation {
     stage: Stage,
     /// The peer's offer.
     offer: Option<Offer>,
-    /// Whether we have sent the probe but not yet told the peer that it arrived.
-    probe_pending: bool,
-    probe_arrived: bool,
+    probe: Option<Probe>,
     peer_probe_arrived: bool,
 }
 
 /// State of this end.
 ///
 /// ```text
-///  Creating ──► Offered ──► Dialing (only the dialer) ──► Connecting ──► Connected
+///  Routing ──► Creating ──► Offered ──► Dialing (only the dialer) ──► Connecting ──► Connected
 /// ```
 #[derive(Debug, Default)]
 enum Stage {
+    Routing(Routing),
     Creating(Task<Result<NewEnd, VerbsError>>),
     /// The queue pair waits for the peer's offer.
     Offered(NewEnd),
@@ -147,35 +122,54 @@ enum Stage {
 }
 
 impl Negotiation {
-    /// Starts creating our end of the connection.
-    pub(crate) fn start(
-        adapter: Arc<Adapter>,
-        tasks: &Tasks,
-        peer: NodeId,
-        role: Role,
-        attempt: Attempt,
-    ) -> Result<Self, SetupError> {
+    pub(crate) fn new(peer: NodeId, role: Role, attempt: Attempt, routing: Routing) -> Self {
         tracing::debug!(%peer, attempt = attempt.0, ?role, "starting RDMA setup");
         let started = Instant::now();
-        let creator = Arc::clone(&adapter);
-        Ok(Self {
+        Self {
             peer,
             attempt,
             // SipHash with a random key makes the nonce unpredictable, so only the peer will know
             // it.
             nonce: RandomState::new().hash_one(started),
             role,
-            adapter,
+            adapter: None,
             peer_sent_at: Arc::default(),
             started,
             timed_step: Step::Prepare,
             deadline: started + HOST_TIMEOUT,
-            stage: Stage::Creating(tasks.start(move || NewEnd::create(&creator))?),
+            stage: Stage::Routing(routing),
             offer: None,
-            probe_pending: false,
-            probe_arrived: false,
+            probe: None,
             peer_probe_arrived: false,
-        })
+        }
+    }
+
+    /// Returns `None` once the path is settled.
+    pub(crate) const fn routing_mut(&mut self) -> Option<&mut Routing> {
+        match &mut self.stage {
+            Stage::Routing(routing) => Some(routing),
+            _ => None,
+        }
+    }
+
+    /// Starts creating our end of the connection.
+    pub(crate) fn create(
+        &mut self,
+        adapter: Arc<Adapter>,
+        address: IpAddr,
+        shapes: Shapes,
+        tasks: &Tasks,
+    ) -> Result<(), SetupError> {
+        self.adapter = Some(Arc::clone(&adapter));
+        (self.timed_step, self.deadline) = (Step::Prepare, Instant::now() + HOST_TIMEOUT);
+        self.stage =
+            Stage::Creating(tasks.start(move || NewEnd::create(&adapter, address, shapes))?);
+        Ok(())
+    }
+
+    /// The device, once the path is settled.
+    pub(crate) const fn adapter(&self) -> Option<&Arc<Adapter>> {
+        self.adapter.as_ref()
     }
 
     /// Accepts the peer's offer for this attempt.
@@ -231,20 +225,21 @@ impl Negotiation {
     }
 
     const fn step(&self) -> Step {
-        match self.stage {
-            Stage::Creating(_) | Stage::Failed => Step::Prepare,
+        match &self.stage {
+            Stage::Routing(routing) if routing.awaits_peer() => Step::PeerOffer,
+            Stage::Routing(_) | Stage::Creating(_) | Stage::Failed => Step::Prepare,
             Stage::Offered(_) => Step::PeerOffer,
             Stage::Dialing(..) => Step::Dial,
             Stage::Connecting(_) => Step::Connect,
-            Stage::Connected(_) if self.probe_pending => Step::Probe,
+            Stage::Connected(_) if self.probe.is_some() && !self.probe_has_arrived() => Step::Probe,
             Stage::Connected(_) => Step::PeerProbe,
         }
     }
 
     /// The tasks of the other steps apply the network's timeout themselves, where they need it.
     fn timeout(&self) -> Duration {
-        match self.timed_step {
-            Step::Probe => self.adapter.options().network_timeout(),
+        match (self.timed_step, &self.adapter) {
+            (Step::Probe, Some(adapter)) => adapter.options().network_timeout(),
             _ => HOST_TIMEOUT,
         }
     }
@@ -257,6 +252,7 @@ impl Negotiation {
     }
 
     fn advance_stage(&mut self, tasks: &Tasks) -> Result<Option<Message>, SetupError> {
+        let Some(adapter) = self.adapter.clone() else { return Ok(None) };
         match std::mem::take(&mut self.stage) {
             Stage::Creating(task) => match task.take() {
                 None => self.stage = Stage::Creating(task),
@@ -279,9 +275,11 @@ impl Negotiation {
             },
             Stage::Offered(end) => match (self.rendezvous(), self.role) {
                 (None, _) => self.stage = Stage::Offered(end),
-                (Some(with), Role::Acceptor) => self.start_connecting(tasks, end.listen(), with)?,
+                (Some(with), Role::Acceptor) => {
+                    self.start_connecting(tasks, adapter, end.listen(), with)?
+                }
                 (Some(with), Role::Dialer) => {
-                    let (adapter, target) = (Arc::clone(&self.adapter), with.clone());
+                    let target = with.clone();
                     let task = tasks.start(move || end.dial(&adapter, &target))?;
                     self.stage = Stage::Dialing(task, with);
                 }
@@ -289,7 +287,7 @@ impl Negotiation {
             Stage::Dialing(task, with) => match task.take() {
                 None => self.stage = Stage::Dialing(task, with),
                 Some(dialed) => {
-                    self.start_connecting(tasks, dialed?, with)?;
+                    self.start_connecting(tasks, adapter, dialed?, with)?;
                     return Ok(Some(Message::ConnectSent(self.attempt)));
                 }
             },
@@ -308,7 +306,7 @@ impl Negotiation {
                 self.stage = Stage::Connected(end);
                 return result;
             }
-            Stage::Failed => {}
+            Stage::Routing(_) | Stage::Failed => {}
         }
         Ok(None)
     }
@@ -327,61 +325,57 @@ impl Negotiation {
     fn start_connecting(
         &mut self,
         tasks: &Tasks,
+        adapter: Arc<Adapter>,
         end: WaitingEnd,
         with: Rendezvous,
     ) -> Result<(), SetupError> {
-        let adapter = Arc::clone(&self.adapter);
         self.stage = Stage::Connecting(tasks.start(move || end.connect(&adapter, &with))?);
         Ok(())
     }
 
-    /// Sends our probe when it is our turn, and checks whether it has completed.
+    /// Runs our probe when it is our turn. Returns the message that says that it has passed, once.
     fn probe(&mut self, end: &mut End) -> Result<Option<Message>, SetupError> {
         if (self.role == Role::Dialer || self.peer_probe_arrived)
-            && !self.probe_arrived
-            && !self.probe_pending
+            && self.probe.is_none()
             && let Some(offer) = &self.offer
         {
-            post_probe(end, offer.mailbox)?;
-            self.probe_pending = true;
+            self.probe = Some(Probe::start(end, offer.mailbox, self.nonce)?);
         }
 
+        let had_passed = self.probe_has_arrived();
         let mut completions: Vec<Completion> = Vec::new();
         end.queue.poll(&mut completions)?;
         // Handle failures first, because mana refuses new receives once the queue pair has failed.
         let failures = completions.iter().filter(|one| one.status != Status::SUCCESS);
         if let Some(failure) = failures.min_by_key(|one| one.status == Status::FLUSHED) {
-            return Err(probe_error(end, failure));
+            return Err(Probe::error(self.probe.as_ref(), failure));
         }
         for completion in completions {
             if completion.received {
                 // This was the peer's probe. Repost the receive, which we will need for wake-ups.
                 end.pair.post_receive_into(completion.id, end.mailbox.sink(mailbox::WAKEUP, 8))?;
-            } else {
-                self.probe_arrived = true;
+            } else if let Some(probe) = &mut self.probe {
+                probe.on_completion(end)?;
+                // Each round has its own timeout.
+                self.deadline = Instant::now() + self.timeout();
             }
         }
-        if !self.probe_arrived || !self.probe_pending {
-            return Ok(None);
-        }
-        // Neither the probe nor its announcement is sent again.
-        self.probe_pending = false;
-        Ok(Some(Message::ProbeArrived(self.attempt)))
+        Ok((self.probe_has_arrived() && !had_passed).then_some(Message::ProbeArrived(self.attempt)))
     }
 
-    /// Whether this end has yet to send its offer.
-    pub(crate) const fn is_before_offer(&self) -> bool {
+    /// Whether this end has settled the path, and has yet to send its offer.
+    pub(crate) const fn is_creating(&self) -> bool {
         matches!(self.stage, Stage::Creating(_))
     }
 
-    /// Whether the probe of this end has arrived.
+    /// Whether the probe of this end has passed.
     pub(crate) const fn probe_has_arrived(&self) -> bool {
-        self.probe_arrived
+        matches!(&self.probe, Some(probe) if probe.has_passed())
     }
 
-    /// Whether both probes have arrived.
+    /// Whether both probes have passed.
     pub(crate) const fn is_complete(&self) -> bool {
-        self.probe_arrived && self.peer_probe_arrived
+        self.probe_has_arrived() && self.peer_probe_arrived
     }
 
     /// Makes the next completion signal the completion channel.
@@ -404,91 +398,36 @@ impl Negotiation {
     }
 }
 
-fn probe_error(end: &End, failure: &Completion) -> SetupError {
-    let (feature, status) = (Feature::from_id(failure.id), failure.status);
-    // A driver that ignores the inline flag tries to send from unregistered memory. The error may
-    // be reported for a different request, because mana derives completions from packet sequence
-    // numbers.
-    let is_ignored = status == Status::LOCAL_PROTECTION && end.pair.depths().inline_bytes > 0;
-    let is_network = status.is_unreachable() || status == Status::FLUSHED;
-    if is_ignored || feature == Feature::Inline && !is_network {
-        return SetupError::Inline;
-    }
-    SetupError::Probe { feature: feature.name(), status }
-}
-
-/// Posts one request of each kind that a connection uses, because a driver may not support them
-/// all.
-fn post_probe(end: &mut End, peer: Remote) -> Result<(), SetupError> {
-    let at = |offset: usize| Remote { address: peer.address.wrapping_add(offset as u64), ..peer };
-    let pieces = end.pair.depths().pieces as usize;
-    let length = mailbox::PROBE_BYTES / pieces;
-    let piece = |index| end.mailbox.source(mailbox::PROBE + index * length, length);
-    let sources: Vec<Source> = (0..pieces).map(piece).collect();
-    let pulse = end.mailbox.sink(mailbox::PEER_PULSE, 8);
-    let data = vec![0; mailbox::PROBE_BYTES.min(end.pair.depths().inline_bytes as usize)];
-
-    let has_inline = !data.is_empty();
-    // With iWARP, only the completion of a read shows that the peer has received anything.
-    let mut features = match end.is_iwarp {
-        true => vec![Feature::Write, Feature::Inline, Feature::Send, Feature::Read],
-        false => vec![Feature::Write, Feature::Read, Feature::Inline, Feature::Immediate],
-    };
-    features.retain(|feature| has_inline || *feature != Feature::Inline);
-
-    let mut poster = Poster::new();
-    let mut chain = poster.begin();
-    let to = at(mailbox::PROBE);
-    for feature in &features {
-        let id = *feature as u64;
-        match feature {
-            Feature::Write => chain.write(id, to, &sources, None),
-            Feature::Read => chain.read(id, at(mailbox::PULSE), pulse),
-            Feature::Inline => {
-                chain.write_inline(id, to, data.chunks(data.len().div_ceil(pieces)), None)
-            }
-            Feature::Send => chain.send(id, end.mailbox.source(mailbox::PROBE, PROBE_SEND_BYTES)),
-            Feature::Immediate if has_inline => {
-                chain.write_inline(id, to, [&data[..]], Some(PROBE_IMMEDIATE))
-            }
-            Feature::Immediate => chain.write(id, to, &sources[..1], Some(PROBE_IMMEDIATE)),
-        }
-    }
-    chain.signal_last();
-    // A link cannot sleep without notifications, so a refusal must fail the setup.
-    end.queue.arm(Notify::All)?;
-    end.pair.post(chain).map_err(|failure| match features.get(failure.posted) {
-        Some(Feature::Inline) => SetupError::Inline,
-        _ => SetupError::Post(failure),
-    })
-}
-
-/// Connects the device to itself and exchanges probes, just like two replicas do.
+/// Connects the device to itself and exchanges probes, just like two replicas do. Returns
+/// those of the `shapes` that work.
 ///
 /// # Errors
 /// Returns the error that would make channels fall back to TCP.
-pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), SetupError> {
+pub(crate) fn self_test(adapter: &Arc<Adapter>, shapes: Shapes) -> Result<Shapes, SetupError> {
     struct NoWake;
     impl Wake for NoWake {
         fn wake(&self) {}
     }
 
     let tasks = Tasks::new(Arc::new(NoWake));
-    let start =
-        |role| Negotiation::start(Arc::clone(adapter), &tasks, NodeId(0), role, Attempt::FIRST);
+    let address = adapter.listen()?.local_addr().ip();
+    let start = |role| {
+        let mut end = Negotiation::new(NodeId(0), role, Attempt::FIRST, Routing::default());
+        end.create(Arc::clone(adapter), address, shapes, &tasks).map(|()| end)
+    };
     let mut one = start(Role::Dialer)?;
     let mut other = start(Role::Acceptor)?;
 
     while !(one.is_complete() && other.is_complete()) {
         let exchanged = exchange(&tasks, &mut one, &mut other)
             .and_then(|()| exchange(&tasks, &mut other, &mut one));
-        if matches!(exchanged, Err(SetupError::Inline)) && !adapter.avoid_inline_data() {
-            return self_test(adapter);
+        if let Err(SetupError::Shape(shape)) = exchanged {
+            return self_test(adapter, shapes.without(shape));
         }
         exchanged?;
         std::thread::sleep(Duration::from_micros(100));
     }
-    Ok(())
+    Ok(shapes)
 }
 
 /// Advances one end, and passes its messages to the other.

@@ -1,60 +1,134 @@
-//! Selects the RDMA device, port and address automatically.
+//! Finds the IP addresses that this host can use for RDMA, and their devices.
 
+use crate::AdapterOptions;
+use if_addrs::IfAddr;
 use quorate_ffi::verbs::{Device, Library, PortState, VerbsError};
-use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Opens the device that has the address, or else the most usable one.
-pub(crate) fn find_device(
+/// An IP address on an active port.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LocalAddress {
+    /// The address.
+    pub ip: IpAddr,
+    /// The number of leading bits that its subnet shares.
+    pub prefix: u8,
+    /// The name of its device.
+    pub device: String,
+    /// The port number on that device, starting at 1.
+    pub port: u8,
+}
+
+/// Returns the addresses that `options` allow, best first. The call can block.
+///
+/// # Errors
+/// If there are none, the error says what is missing.
+pub fn local_addresses(
     library: &Library,
-    address: Option<IpAddr>,
-) -> Result<Device, VerbsError> {
-    let listener = address.and_then(|address| library.listen((address, 0).into()).ok());
-    if let Some(name) = listener.and_then(|listener| listener.device_name()) {
-        return library.open(&name);
+    options: &AdapterOptions,
+) -> Result<Vec<LocalAddress>, VerbsError> {
+    list(library, options, &[])
+}
+
+/// Like [`local_addresses`], but doesn't open the devices in `open` again.
+pub(crate) fn list(
+    library: &Library,
+    options: &AdapterOptions,
+    open: &[Device],
+) -> Result<Vec<LocalAddress>, VerbsError> {
+    let mut devices = devices(library, options, open)?;
+    let mut found = Vec::new();
+    for (ip, prefix) in candidates(&devices, options) {
+        // On InfiniBand and iWARP, only the connection manager knows the device of an address.
+        let listener = match library.listen((ip, 0).into()) {
+            Ok(listener) => listener,
+            // Each further call could wait just as long for its device file.
+            Err(error @ VerbsError::NoConnectionManager(_)) => return Err(error),
+            Err(_) => continue,
+        };
+        let is_owner = |device: &&Device| listener.device_name().as_deref() == Some(device.name());
+        let Some(device) = devices.iter().find(is_owner).cloned() else { continue };
+        let port = listener.device_port();
+        if options.port.is_none_or(|selected| selected == port) && is_active(&device, port) {
+            found.push(LocalAddress { ip, prefix, device: device.name().to_owned(), port });
+        }
+        if options.address == Some(ip) {
+            devices = vec![device];
+            if !found.is_empty() {
+                break;
+            }
+        }
     }
-
-    most_usable(library, &library.device_names()?)
+    if found.is_empty() { Err(explain(&devices, options)) } else { Ok(found) }
 }
 
-/// Opens the first device that has both an active port and an IP address. Failing that, it prefers
-/// a device that has one of the two, so that the resulting error tells the operator what is
-/// missing.
-fn most_usable(library: &Library, names: &[String]) -> Result<Device, VerbsError> {
-    let rank = |device: &Device| (has_address(library, device), active_port(device).is_some());
-    let opened = names.iter().map(|name| library.open(name));
-    let best = opened.min_by_key(|device| Reverse(device.as_ref().ok().map(rank)));
-    best.unwrap_or_else(|| Err(VerbsError::NoDevice { why: "libibverbs lists no devices".into() }))
+/// Opens the devices that `options` allow. Fails only if none can be opened.
+fn devices(
+    library: &Library,
+    options: &AdapterOptions,
+    open: &[Device],
+) -> Result<Vec<Device>, VerbsError> {
+    let names = match &options.device {
+        Some(names) => names.split(',').map(|name| name.trim().to_owned()).collect(),
+        None => library.device_names()?,
+    };
+    let (mut devices, mut failure) = (Vec::new(), None);
+    for name in names {
+        let known = open.iter().find(|device| device.name() == name).cloned();
+        match known.map_or_else(|| library.open(&name), Ok) {
+            Ok(device) => devices.push(device),
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    failure.filter(|_| devices.is_empty()).map_or(Ok(devices), Err)
 }
 
-/// Whether the connection manager maps any local IP address to `device`.
-pub(crate) fn has_address(library: &Library, device: &Device) -> bool {
-    let owner = |address| library.listen((address, 0).into()).ok()?.device_name();
-    addresses(device, None).into_iter().filter_map(owner).any(|name| name == device.name())
-}
-
-/// Returns the candidate addresses for the device, best first. On RoCE, we can read them from its
-/// GIDs. On InfiniBand and iWARP, only the connection manager knows which interface belongs to
-/// which device.
-pub(crate) fn addresses(device: &Device, preferred: Option<IpAddr>) -> Vec<IpAddr> {
-    let gids = device.gids().unwrap_or_default().into_iter();
+/// Returns the addresses that may belong to `devices`, best first, with their prefix lengths.
+fn candidates(devices: &[Device], options: &AdapterOptions) -> Vec<(IpAddr, u8)> {
+    let gids = devices.iter().flat_map(|device| device.gids().unwrap_or_default());
     let gids = gids.filter_map(|gid| Ipv6Addr::from(gid.bytes).to_ipv4_mapped().map(IpAddr::V4));
-    let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
-    // Skip link-local addresses, which a peer can't dial without also knowing which of its
-    // interfaces to use.
-    let interfaces = interfaces.filter(|one| !one.is_link_local()).map(|one| one.ip());
+    let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    // A peer can't dial a link-local address without also knowing which of its interfaces to use.
+    interfaces.retain(|interface| !interface.is_link_local());
+    let mut others: Vec<IpAddr> = gids.chain(interfaces.iter().map(|it| it.ip())).collect();
+    others.sort_by_key(IpAddr::is_ipv6);
 
-    let mut found: Vec<IpAddr> = gids.chain(interfaces).collect();
-    found.sort_by_key(IpAddr::is_ipv6);
-    preferred.into_iter().chain(found).collect()
+    let mut candidates: Vec<(IpAddr, u8)> = Vec::new();
+    for ip in options.address.into_iter().chain(options.preferred_address).chain(others) {
+        let prefix = match interfaces.iter().find(|it| it.ip() == ip).map(|it| &it.addr) {
+            Some(IfAddr::V4(address)) => address.prefixlen,
+            Some(IfAddr::V6(address)) => address.prefixlen,
+            None if ip.is_ipv4() => 32,
+            None => 128,
+        };
+        if candidates.iter().all(|(known, _)| *known != ip) {
+            candidates.push((ip, prefix));
+        }
+    }
+    candidates
 }
 
-/// Returns the first active port.
-pub(crate) fn active_port(device: &Device) -> Option<u8> {
-    let ports = device.limits().map_or(1, |limits| limits.ports);
-    let is_active =
-        |port: &u8| device.port(*port).is_ok_and(|port| port.state == PortState::Active);
-    (1..=ports).find(is_active)
+fn is_active(device: &Device, port: u8) -> bool {
+    device.port(port).is_ok_and(|port| port.state == PortState::Active)
+}
+
+/// Returns what the most usable of `devices` lacks.
+fn explain(devices: &[Device], options: &AdapterOptions) -> VerbsError {
+    let active_port = |device: &Device| {
+        let mut ports = 1..=device.limits().map_or(1, |limits| limits.ports);
+        ports.find(|port| options.port.is_none_or(|it| it == *port) && is_active(device, *port))
+    };
+    let best = devices.iter().find(|device| active_port(device).is_some()).unwrap_or(&devices[0]);
+    let device = best.name().to_owned();
+    match best.port(active_port(best).or(options.port).unwrap_or(1)) {
+        Err(error) => error,
+        Ok(port) if let PortState::Other(state) = port.state => {
+            VerbsError::PortDown { device, port: port.number, state }
+        }
+        Ok(_) if best.limits().is_ok_and(|limits| !limits.has_guid) => {
+            VerbsError::NoGuid { device }
+        }
+        Ok(_) => VerbsError::NoAddress { device },
+    }
 }
 
 #[cfg(test)]
@@ -62,29 +136,50 @@ mod tests {
     use super::*;
     use quorate_nics::fake::Fabric;
 
-    #[test]
-    fn the_device_with_the_address_is_selected() {
-        for fabric in [Fabric::new(1), Fabric::new(2)] {
-            let device = find_device(&Fabric::library(), Some(fabric.address())).unwrap();
-            assert_eq!(device.name(), fabric.name());
-        }
+    fn options(fabrics: &[&Fabric]) -> AdapterOptions {
+        let names = Vec::from_iter(fabrics.iter().map(|fabric| fabric.name()));
+        AdapterOptions { device: Some(names.join(", ")), ..AdapterOptions::default() }
+    }
+
+    fn selected(options: &AdapterOptions) -> Result<Vec<IpAddr>, String> {
+        let found = local_addresses(&Fabric::library(), options).map_err(|it| it.to_string())?;
+        Ok(found.into_iter().map(|address| address.ip).collect())
     }
 
     #[test]
-    fn a_port_that_is_down_is_avoided() {
-        let fabric = Fabric::new(1);
-        let device = Fabric::library().open(fabric.name()).unwrap();
-        assert_eq!(active_port(&device), Some(1));
-        fabric.set_port(false);
-        assert_eq!(active_port(&device), None);
+    fn preferred_address_comes_first() {
+        let [first, second] = [1, 2].map(Fabric::new);
+        let preferred_address = Some(second.address());
+        let options = AdapterOptions { preferred_address, ..options(&[first, second]) };
+        assert_eq!(selected(&options), Ok(vec![second.address(), first.address()]));
     }
 
     #[test]
-    fn an_active_device_without_an_ip_address_is_skipped() {
+    fn configured_address_pins_its_device() {
+        let [first, second] = [1, 2].map(Fabric::new);
+        let address = Some(second.address());
+        let options = AdapterOptions { address, ..options(&[first, second]) };
+        assert_eq!(selected(&options), Ok(vec![second.address()]));
+
+        second.set_port(false);
+        let error = selected(&options).unwrap_err();
+        assert!(error.contains(&format!("{} is down", second.name())), "{error}");
+    }
+
+    #[test]
+    fn unusable_devices_are_skipped() {
         let fabrics = [1, 2, 3, 4].map(Fabric::new);
         fabrics[0].remove_address();
         fabrics[1].set_port(false);
-        let names = fabrics.map(|fabric| fabric.name().to_owned());
-        assert_eq!(most_usable(&Fabric::library(), &names).unwrap().name(), names[2]);
+        fabrics[2].remove_device();
+        assert_eq!(selected(&options(&fabrics)), Ok(vec![fabrics[3].address()]));
+    }
+
+    #[test]
+    fn missing_guid_is_named() {
+        let fabric = Fabric::new(1);
+        fabric.remove_guid();
+        let error = selected(&options(&[fabric])).unwrap_err();
+        assert!(error.contains("has no node GUID"), "{error}");
     }
 }

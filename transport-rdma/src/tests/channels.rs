@@ -77,6 +77,11 @@ fn long_a_retry_that_the_peer_rejects_is_tried_again() {
     fabric.refuse_queue_pairs(false);
     while fabric.live().pairs == 0 {
         pair.b.turn();
+        // The other end only sends its addresses, and must not get any further.
+        let joined = pair.a.transport.peers[0].negotiation_mut();
+        if joined.is_none_or(|it| it.routing_mut().is_some()) {
+            pair.a.turn();
+        }
     }
     fabric.refuse_queue_pairs(true);
     pair.until("the retry was rejected", |_| fabric.live().pairs == 0);
@@ -291,7 +296,7 @@ fn long_every_completion_error_leads_to_tcp_after_few_attempts() {
     /// `IBV_WC_WR_FLUSH_ERR` is the consequence of another error.
     const FLUSHED: u32 = 5;
     /// Requests of a probe.
-    const PROBE: u32 = 4;
+    const PROBE: u32 = 16;
     for status in (1..=21).filter(|status| *status != FLUSHED) {
         for successes in [0, PROBE, PROBE + 1] {
             let fabric = Fabric::new(1);

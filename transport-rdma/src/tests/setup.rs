@@ -19,9 +19,11 @@ impl Running {
         }
     }
 
+    /// Runs until this end has sent the first message of its attempt.
     fn until_offered(&mut self) {
-        self.until("the offer is sent", |transport| {
-            transport.peers[0].negotiation_mut().is_some_and(|it| !it.is_before_offer())
+        self.until("the addresses are sent", |transport| {
+            let Some(negotiation) = transport.peers[0].negotiation_mut() else { return false };
+            negotiation.routing_mut().is_none_or(|routing| routing.listing.is_none())
         });
         self.transport.flush();
     }

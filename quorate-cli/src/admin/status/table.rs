@@ -43,6 +43,11 @@ pub fn text(polls: &[Poll]) -> String {
         };
     }
 
+    let devices =
+        BTreeSet::from_iter(polls.iter().filter_map(Poll::reachable).flat_map(|it| devices(it)));
+    if !devices.is_empty() {
+        let _ = writeln!(out, "\nRDMA devices: {}", Vec::from_iter(devices).join(", "));
+    }
     out.push('\n');
     out.push_str(&findings(polls));
     out
@@ -76,6 +81,14 @@ fn row(status: &status::Report, leader: Option<&Status>, ballot_width: usize) ->
         status.storage_backend.to_string(),
         transports(status),
     )
+}
+
+/// The RDMA devices of a replica's links, each with its provider.
+fn devices(status: &Status) -> impl Iterator<Item = String> {
+    let links = status.peers.iter().map(|peer| &peer.link);
+    let links =
+        links.filter(|link| link.configured_transport == "rdma" && !link.provider.is_empty());
+    links.map(|link| format!("{} ({}) on {}", link.device, link.provider, status.node))
 }
 
 /// The transports that this replica is using now, such as `rdma`, or `rdma+tcp` after a partial

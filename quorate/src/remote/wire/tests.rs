@@ -37,7 +37,7 @@ fn replica_messages() -> Vec<ReplicaMessage> {
     ];
     let node = NodeId(3);
     let leader = Some(NodeId(2));
-    let streams = Some(StreamOffer { port: 9, token: 5 });
+    let streams = Some(StreamOffer { port: 9, token: 5, addresses: Vec::new() });
     let cluster = Cluster { id: 11, configuration: 4, members: vec![(node, "c:1".into())] };
     let welcome = ReplicaMessage::Welcome {
         version: 3,
@@ -49,6 +49,10 @@ fn replica_messages() -> Vec<ReplicaMessage> {
         application: Bytes::from_static(b"{}"),
         streams,
     };
+    let mut with_addresses = welcome.clone();
+    if let ReplicaMessage::Welcome { streams: Some(offer), .. } = &mut with_addresses {
+        offer.addresses = vec![[10, 0, 1, 3].into(), std::net::Ipv6Addr::LOCALHOST.into()];
+    }
     let outcome =
         |(id, outcome)| ReplicaMessage::Outcome { id, leader: None, stamp_ms: 8, outcome };
     let proof = ReplicaMessage::Proof { code: Bytes::from_static(b"code") };
@@ -62,6 +66,7 @@ fn replica_messages() -> Vec<ReplicaMessage> {
             outcome: Ok((Slot(8), GroupOutcome::NoSession)),
         },
         ReplicaMessage::Events { id: 10, page },
+        with_addresses,
     ];
     greeting.into_iter().chain((1..).zip(outcomes).map(outcome)).chain(later).collect()
 }

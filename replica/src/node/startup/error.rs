@@ -22,7 +22,7 @@ pub enum NodeError {
         "cannot set up the buffers that receive log entries from peers \
          (`ring_bytes` sets their size): {0}"
     )]
-    Region(#[from] RegionError),
+    Region(RegionError),
     /// The log is unreadable.
     #[error("{0}. Check the disk and the data directory")]
     Log(#[from] LogError),
@@ -104,4 +104,11 @@ pub enum NodeError {
          corrupt, or was written by a newer version. Run that version, or restore the directory"
     )]
     BootstrapRecord,
+}
+
+/// The message includes the cause, so `#[from]` would make a report print that twice.
+impl From<RegionError> for NodeError {
+    fn from(error: RegionError) -> Self {
+        Self::Region(error)
+    }
 }

@@ -87,7 +87,7 @@ unsafe impl Provider for FakeDevice {
         let network = u64::from(std::process::id()) << 32 | u64::from(fabric.address.to_bits());
         let location = Location { device: fabric.name.clone(), gid, network };
         let state = fabric.state.lock();
-        (!state.removed && !state.faults.no_address).then_some(location)
+        (!state.removed && !state.faults.no_address && !state.faults.no_guid).then_some(location)
     }
 
     fn open(name: &str, signal: Signal) -> io::Result<Self> {
@@ -100,8 +100,10 @@ unsafe impl Provider for FakeDevice {
     }
 
     fn attributes(&self) -> io::Result<sys::ibv_device_attr> {
-        let profile = self.kernel()?.profile;
+        let state = self.kernel()?;
+        let profile = state.profile;
         Ok(sys::ibv_device_attr {
+            node_guid: (!state.faults.no_guid).into(),
             max_mr_size: u64::MAX,
             max_qp: 1024,
             max_qp_wr: profile.requests_max as i32,

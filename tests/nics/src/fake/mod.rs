@@ -29,7 +29,7 @@ use quorate_ffi::verbs::Library;
 use state::State;
 use std::net::{IpAddr, Ipv4Addr};
 
-pub use state::{Counts, Live, Partition, Service};
+pub use state::{Counts, Garbling, Live, Partition, Service};
 
 /// A fabric with one device, shared by all its open contexts. It is never freed.
 #[derive(Debug)]
@@ -223,6 +223,16 @@ impl Fabric {
     /// Removes the device's IP address.
     pub fn remove_address(&self) {
         self.state.lock().faults.no_address = true;
+    }
+
+    /// Sets the node GUID to 0, so that the connection manager ignores the device.
+    pub fn remove_guid(&self) {
+        self.state.lock().faults.no_guid = true;
+    }
+
+    /// Makes the driver send wrong bytes, or the right ones again.
+    pub fn garble(&self, garbling: Option<Garbling>) {
+        self.state.lock().faults.garbling = garbling;
     }
 
     /// Sets the port's MTU for the contexts that are opened from now on, in bytes.

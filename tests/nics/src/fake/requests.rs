@@ -1,6 +1,6 @@
 //! Data path checks that decide which requests a queue pair accepts.
 
-use super::state::{Queued, State};
+use super::state::{Garbling, Queued, State};
 use crate::profiles::Inline;
 use quorate_ffi::declarations as sys;
 use quorate_ffi::provider::{Receive, Request};
@@ -46,7 +46,7 @@ pub(super) unsafe fn post_send(
         return Err(Errno::NOMEM);
     }
 
-    let length = send.pieces.iter().map(|piece| piece.length as usize).sum();
+    let mut length: usize = send.pieces.iter().map(|piece| piece.length as usize).sum();
     if send.inline && length > pair.inline_bytes_max {
         return Err(Errno::INVAL);
     }
@@ -66,6 +66,22 @@ pub(super) unsafe fn post_send(
             let data = unsafe { std::slice::from_raw_parts(start, piece.length as usize) };
             bytes.extend_from_slice(data);
         }
+    }
+
+    match state.faults.garbling {
+        Some(Garbling::Gathered) if pieces.len() > 1 => {
+            let first = pieces[0];
+            pieces.fill(first);
+            length = length.min(pieces.len() * first.length as usize);
+        }
+        Some(Garbling::Inline) if pair.occupied == 0 => bytes.reverse(),
+        Some(Garbling::All) if send.opcode != o::IBV_WR_RDMA_READ && length > 1 => {
+            bytes.reverse();
+            if let Some(first) = pieces.first_mut().filter(|first| first.length > 1) {
+                (first.addr, first.length, length) = (first.addr + 1, first.length - 1, length - 1);
+            }
+        }
+        _ => {}
     }
 
     let Request { id, opcode, signaled, solicited, remote, key, immediate, .. } = *send;

@@ -25,6 +25,19 @@ pub enum Partition {
     Silent,
 }
 
+/// The writes whose bytes a faulty driver changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Garbling {
+    /// Those with several pieces, which all become copies of the first, as with the mana provider
+    /// of rdma-core 53.0 to 60.0.
+    Gathered,
+    /// Inline ones that find the send queue empty, as with the bnxt_re provider of rdma-core 47.0
+    /// to 56.0.
+    Inline,
+    /// All of them.
+    All,
+}
+
 /// Counters of a fabric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
@@ -79,6 +92,8 @@ pub(super) struct Faults {
     pub(super) refuse_pairs: bool,
     pub(super) refuse_memory: bool,
     pub(super) no_address: bool,
+    pub(super) no_guid: bool,
+    pub(super) garbling: Option<Garbling>,
     pub(super) fail_deregistration: bool,
     pub(super) fail_destruction: bool,
     pub(super) ignore_destruction: bool,

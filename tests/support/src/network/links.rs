@@ -479,6 +479,8 @@ impl State {
             control_transport: "memory",
             configured_transport: "memory",
             control_may_differ: false,
+            device: String::new(),
+            provider: String::new(),
             wire_version: None,
             encrypted: false,
             queued_bytes: link
