@@ -14,8 +14,9 @@ const LINES_MAX: usize = 800;
 const COLUMNS_MAX: usize = 100;
 
 /// Crates with unsafe code, each with the reason. All other crate roots forbid it.
-const UNSAFE_CRATES: [(&str, &str); 4] = [
+const UNSAFE_CRATES: [(&str, &str); 5] = [
     ("c-api/", "the C API"),
+    ("examples/blobs/", "posting work requests with the `ibverbs` crate"),
     ("ffi/", "CPU instructions and C functions"),
     ("pmem-log/", "memory-mapped log files"),
     ("tests/nics/", "simulated RDMA NICs, which C functions call"),
