@@ -1,4 +1,4 @@
-//! Tests that waiting callers and the replica's thread can borrow the tasks of client streams.
+//! Tests that waiting callers and the replica's thread can borrow the tasks of client connections.
 //!
 //! This is a separate test binary because a process can use only one shared memory file.
 
@@ -8,6 +8,7 @@ use quorate::client::ClientNetwork;
 use quorate::options::StorageBackend;
 use quorate::{BytesMut, Client, ClientOptions, Context, Replica, StateMachine};
 use quorate_rig::{loopback_addresses, until};
+use std::path::Path;
 use std::time::Duration;
 
 const ROUNDS: u64 = 300;
@@ -58,24 +59,41 @@ fn call(client: &Client) {
 }
 
 #[test]
-fn each_command_applies_once_however_its_caller_waits() {
+fn each_command_applies_once_however_its_caller_waits_for_a_stream() {
     let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("shm");
-    let builder =
+    call_in_every_way(Some(&directory.path().join("shm")), 0);
+}
+
+#[test]
+fn each_command_applies_once_however_its_caller_waits_for_a_socket() {
+    // With one thread, the connection moves to the replica's.
+    for client_threads in [1, 2] {
+        call_in_every_way(None, client_threads);
+    }
+}
+
+fn call_in_every_way(shared_memory: Option<&Path>, client_threads: usize) {
+    let mut builder =
         Replica::builder(1).members(loopback_addresses(1)).storage_backend(StorageBackend::Memory);
-    let builder = builder.shared_memory(&file).clients("127.0.0.1:0");
+    if let Some(file) = shared_memory {
+        builder = builder.shared_memory(file);
+    }
     let replica = builder
+        .clients("127.0.0.1:0")
+        .client_threads(client_threads)
         .start(Counter::default())
         .inspect(|replica| quorate_rig::init(&replica.handle()))
         .unwrap();
 
     let mut options = ClientOptions::new([replica.clients_address().unwrap().to_string()]);
-    options.network = ClientNetwork::SharedMemory(file);
+    let transport = Some(if shared_memory.is_some() { "shm" } else { "tcp" });
+    options.network =
+        shared_memory.map_or(ClientNetwork::Tcp, |file| ClientNetwork::SharedMemory(file.into()));
     // A lost wake-up must fail the test instead of being hidden by a retry on another connection.
     options.response_timeout = Duration::from_secs(60);
     options.timeout = Duration::from_secs(30);
     let client = Client::with_options(options).unwrap();
-    until("a stream", || client.transport() == Some("shm"));
+    until("a connection", || client.transport() == transport);
 
     call(&client);
     std::thread::scope(|scope| {
@@ -84,9 +102,9 @@ fn each_command_applies_once_however_its_caller_waits() {
         }
     });
     assert_eq!(count(&client.propose(b"").wait().unwrap()), (1 + CALLERS) * ROUNDS + 1);
-    assert_eq!(client.transport(), Some("shm"));
+    assert_eq!(client.transport(), transport);
 
-    // Nothing may keep the stream open.
+    // Nothing may keep the connection open.
     replica.stop();
-    until("the end of the stream", || client.transport().is_none());
+    until("the end of the connection", || client.transport().is_none());
 }

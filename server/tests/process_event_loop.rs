@@ -58,6 +58,21 @@ fn store_commands_need_no_second_thread_and_their_stages_are_reported() {
     assert!(medians.is_sorted() && medians[0] < medians[1], "{stages:?}");
 }
 
+/// A thread that has set its affinity doesn't get the CPUs that its cpuset gains later.
+#[test]
+#[ignore = "needs strace"]
+fn threads_leave_their_affinity_alone_without_a_dedicated_core() {
+    let mut cluster = Cluster::prepare("event-loop-affinity", "memory", |_| {});
+    let calls = tempfile::NamedTempFile::new().unwrap();
+    let (output, trace) = (calls.path().to_str().unwrap(), "trace=sched_setaffinity,listen");
+    cluster.set_strace(1, &["-f", "-qq", "--seccomp-bpf", "-o", output, "-e", trace]);
+    cluster.start_all();
+    Client::new(&cluster.address(1)).insist("SET key value");
+
+    let calls = std::fs::read_to_string(calls.path()).unwrap();
+    assert!(calls.contains("listen(") && !calls.contains("sched_setaffinity("), "{calls}");
+}
+
 #[test]
 #[ignore = "slow"]
 fn replies_stay_in_order_while_connections_move_between_threads() {

@@ -150,6 +150,7 @@ fn passive_followers_require_rdma_and_memory_storage_backend() {
     assert_eq!(config.check().is_ok(), cfg!(feature = "rdma"));
 }
 
+#[cfg(feature = "shm")]
 #[test]
 fn required_rdma_must_be_selected() {
     let mut config = Config::parse(&format!("{MINIMAL}\n[rdma]\nrequired = true\n")).unwrap();
