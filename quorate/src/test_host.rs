@@ -40,6 +40,12 @@ impl TimeoutFactor {
         }
     }
 
+    /// What is added to a session's time to live, which has no default to multiply. On a slow host,
+    /// reconnecting takes longer than a short one.
+    pub(crate) fn extra_ttl(self) -> Duration {
+        Duration::from_secs((self.0 - 1).into())
+    }
+
     pub(crate) fn apply(self, options: &mut NodeOptions) {
         let default = NodeOptions::default();
         self.lengthen(&mut options.request_timeout, default.request_timeout);
@@ -72,6 +78,11 @@ mod tests {
         assert_eq!(lengthened(|it| it.election_timeout_min *= 2), [25, 400, 50_000]);
         assert_eq!(lengthened(|it| it.lease = it.election_timeout_min), [25, 200, 50_000]);
         assert_eq!(lengthened(|it| it.request_timeout /= 5), [250, 2_000, 1_000]);
+    }
+
+    #[test]
+    fn sessions_live_longer_only_with_a_factor() {
+        assert_eq!([1, 10].map(|factor| TimeoutFactor(factor).extra_ttl().as_secs()), [0, 9]);
     }
 
     #[test]

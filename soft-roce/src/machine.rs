@@ -68,8 +68,8 @@ pub(crate) struct Parts<'a> {
     pub(crate) forwards: &'a [(u16, u16)],
 }
 
-/// The MAC address prefixes for the interfaces to the other hosts and for the interface that handles
-/// forwarded ports. The last byte is the host number.
+/// The MAC address prefixes for the interfaces to the other hosts and for the interface that
+/// handles forwarded ports. The last byte is the host number.
 pub(crate) const LAB_MACS: [&str; 2] = ["52:54:00:51:4c", "52:54:00:51:4d"];
 pub(crate) const FORWARD_MAC: &str = "52:54:00:51:46";
 

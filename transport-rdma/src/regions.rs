@@ -281,7 +281,8 @@ impl Regions {
     }
 
     /// Removes and returns the registrations on a device that was lost, or that their peer has
-    /// left. Their keys are useless to later connections, which belong to another protection domain.
+    /// left. Their keys are useless to later connections, which belong to another protection
+    /// domain.
     pub(crate) fn take_registrations(
         &mut self,
         is_stale: impl Fn(NodeId, &MemoryRegion) -> bool,

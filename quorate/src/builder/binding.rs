@@ -21,8 +21,8 @@ impl Builder {
 
     /// Returns the options that select the RDMA device, or `None` if RDMA is not enabled.
     ///
-    /// The device with the listen address is preferred. If the replica listens on all interfaces, its
-    /// address in the member list is used instead.
+    /// The device with the listen address is preferred. If the replica listens on all interfaces,
+    /// its address in the member list is used instead.
     ///
     /// # Errors
     /// Returns [`StartError::Options`] if the listen address is invalid.

@@ -77,6 +77,7 @@ pub(super) struct Thread {
     /// The process that has the thread. A forked child has none to wait for.
     process: u32,
     borrower: Arc<CallerBorrower>,
+    factor: TimeoutFactor,
 }
 
 impl Client {
@@ -130,7 +131,8 @@ impl Client {
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let thread = quorate_ffi::thread::spawn("quorate-client", move || runtime.block_on(run))?;
-        let thread = Thread { id: thread.thread().id(), process: std::process::id(), borrower };
+        let (id, process) = (thread.thread().id(), std::process::id());
+        let thread = Thread { id, process, borrower, factor };
         Ok(Self::of(queue, &options, Some(thread)))
     }
 
@@ -205,6 +207,10 @@ impl Client {
     #[must_use]
     pub fn open_session(&self, name: &str, ttl: Duration) -> Opening {
         Session::open(self.clone(), name, ttl)
+    }
+
+    pub(super) fn extra_ttl(&self) -> Duration {
+        self.shared.thread.as_ref().map_or(Duration::ZERO, |thread| thread.factor.extra_ttl())
     }
 
     /// Subscribes to the [events](crate::Context::emit) of `topic` that follow the position

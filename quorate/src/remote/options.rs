@@ -28,8 +28,8 @@ pub enum ClientNetwork {
     #[default]
     Tcp,
     /// Use RDMA with replicas that enable `Builder::rdma`. iWARP devices that don't support RDMA
-    /// write with immediate data fall back to TCP. With `QUORATE_REQUIRE_RDMA=1` in its environment,
-    /// the client sends no request over TCP.
+    /// write with immediate data fall back to TCP. With `QUORATE_REQUIRE_RDMA=1` in its
+    /// environment, the client sends no request over TCP.
     #[cfg(feature = "rdma")]
     Rdma,
     /// Use shared memory with replicas that run on the same host, as the same user, and pass the

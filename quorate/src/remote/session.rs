@@ -64,7 +64,7 @@ impl Session {
 
         let shared =
             Shared { client: client.clone(), key: client.new_key(), quota: Arc::default() };
-        let terms = client.terms;
+        let (terms, ttl) = (client.terms, ttl.saturating_add(client.extra_ttl()));
         let session = Self { shared: Arc::new(shared), client, id: 0, slot: Slot::ZERO };
         let pending = session.ask(|reply| NamedRequest::Open {
             name: name.into(),

@@ -1,10 +1,10 @@
 //! Upgrades a client's connection from TCP to RDMA or shared memory.
 //!
 //! The welcome message on the TCP connection tells the client the replica's RDMA stream port, and
-//! the addresses of its devices. The client keeps using TCP while it opens a stream and repeats the full handshake on it, including
-//! TLS and the secret. Only then does it switch over, the same way it would after a broken
-//! connection. As a result, commands aren't delayed if a faulty device keeps the stream from
-//! opening, and the stream is as secure as the TCP connection.
+//! the addresses of its devices. The client keeps using TCP while it opens a stream and repeats the
+//! full handshake on it, including TLS and the secret. Only then does it switch over, the same way
+//! it would after a broken connection. As a result, commands aren't delayed if a faulty device
+//! keeps the stream from opening, and the stream is as secure as the TCP connection.
 
 use super::driver::Link;
 use super::handshake::{Accepted, Greeting};
@@ -45,7 +45,8 @@ pub(crate) struct StreamPort {
 
 impl StreamPort {
     /// Listens on a free port of `ip`, and unless that is a loopback address, on the devices that
-    /// `nics` allow. On failure this returns `None` and clients stay on TCP. RDMA errors are logged.
+    /// `nics` allow. On failure this returns `None` and clients stay on TCP. RDMA errors are
+    /// logged.
     pub(crate) fn bind(
         library: &Library,
         ip: IpAddr,

@@ -2,8 +2,8 @@
 //!
 //! A connection epoch starts when the data channel's TCP connection comes up. The two ends then
 //! negotiate an RDMA connection. If that fails, a new epoch tries their next path. If none is
-//! left, the epoch uses TCP, and the end with the higher ID retries RDMA later. When a retry succeeds, the channel is reset so that its next epoch uses
-//! RDMA.
+//! left, the epoch uses TCP, and the end with the higher ID retries RDMA later. When a retry
+//! succeeds, the channel is reset so that its next epoch uses RDMA.
 //!
 //! If either end requires RDMA, everything works the same way, except that an epoch on TCP is never
 //! announced. To the caller, the channel is down until a retry succeeds.

@@ -1,9 +1,9 @@
 //! Tests a new connection with every shape of request that a link sends.
 //!
 //! A completion doesn't prove that the right bytes have arrived: released drivers have repeated the
-//! first piece of a request, and garbled inline data. So each round writes a pattern into the peer's
-//! mailbox, reads it back from there, and compares it. The rounds don't overlap, because some
-//! drivers take another path for a request that finds the queue empty.
+//! first piece of a request, and garbled inline data. So each round writes a pattern into the
+//! peer's mailbox, reads it back from there, and compares it. The rounds don't overlap, because
+//! some drivers take another path for a request that finds the queue empty.
 
 use crate::mailbox::{self, PROBE_BYTES};
 use crate::setup::end::End;

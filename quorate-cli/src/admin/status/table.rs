@@ -44,7 +44,7 @@ pub fn text(polls: &[Poll]) -> String {
     }
 
     let devices =
-        BTreeSet::from_iter(polls.iter().filter_map(Poll::reachable).flat_map(|it| devices(it)));
+        BTreeSet::from_iter(polls.iter().filter_map(Poll::reachable).flat_map(devices));
     if !devices.is_empty() {
         let _ = writeln!(out, "\nRDMA devices: {}", Vec::from_iter(devices).join(", "));
     }
