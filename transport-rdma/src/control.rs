@@ -24,7 +24,7 @@ use crate::setup::tasks::Task;
 use crate::stream::{Acceptor, Connecting, Endpoint, Stream};
 use crate::transport::RdmaTransport;
 use quorate_consensus::NodeId;
-use quorate_transport::{Channel, Event, Wake};
+use quorate_transport::{Channel, Event, Transport, Wake};
 use quorate_transport_tcp::{ByteStream, Connector, Readiness, Target, Tcp, nonce};
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -330,6 +330,9 @@ impl RdmaTransport {
                 _ => {}
             }
         }
+        while let Some(peer) = self.tcp.take_corrupted() {
+            self.report_corruption(peer, "a message is corrupt");
+        }
         for index in 0..self.peers.len() {
             self.step_route(index, now);
         }
@@ -389,6 +392,7 @@ impl RdmaTransport {
         if uses_rdma {
             tracing::info!(peer = peer.0, "control channel uses RDMA");
             self.peers[index].last_error.clear();
+            self.peers[index].moved_for_messages_at = None;
         } else if self.tcp.stream(peer, Channel::Control).is_some() && !self.is_iwarp(peer) {
             self.count_fallback(index);
         }
@@ -437,6 +441,15 @@ impl RdmaTransport {
         };
         let route = Route::Invited(Dialer::new(invitation, from, fallback, now));
         self.tcp.connector_mut().set_route(peer.id, route);
+    }
+
+    fn on_dial_failed(&mut self, index: usize, error: &io::Error, now: Instant) {
+        if error.kind() != io::ErrorKind::Unsupported && self.peers[index].moves_for_messages(now) {
+            let reason = format!("cannot open an RDMA stream for messages: {error}");
+            self.fail(index, &Failure { reason, cause: Cause::Unreachable });
+        } else {
+            self.report_no_stream(index, &error.to_string());
+        }
     }
 
     fn report_no_stream(&mut self, index: usize, reason: &str) {
@@ -511,7 +524,7 @@ impl RdmaTransport {
                     connector.retry_dial(peer);
                     self.full_poll = true;
                     if let Err(error) = outcome {
-                        self.report_no_stream(index, &error.to_string());
+                        self.on_dial_failed(index, &error, now);
                     }
                 }
             }

@@ -2,6 +2,7 @@
 //! cover devices, ports, GIDs, limits and fencing.
 
 use crate::fence_test::{self, Fence};
+use crate::setup::error::SetupError;
 use crate::setup::probe::{Shape, Shapes};
 use crate::{Adapter, AdapterOptions, STAGING_BYTES, connected, setup::negotiation};
 use quorate_ffi::memory::SharedMemory;
@@ -102,10 +103,12 @@ pub fn diagnose_with(library: &Library, only: Option<&str>, thoroughly: bool) ->
 /// from, best first.
 ///
 /// # Errors
-/// Returns a [`VerbsError`] if there is nothing to select. The transport would then fail to start
-/// or fall back to TCP.
+/// Returns a [`VerbsError`] if there is nothing to select, or if a device that the options name is
+/// missing.
 pub fn selection(options: &AdapterOptions) -> Result<String, VerbsError> {
-    let mut addresses = crate::local_addresses(&Library::load()?, options)?;
+    let library = Library::load()?;
+    crate::setup::selection::check_names(&library, options)?;
+    let mut addresses = crate::local_addresses(&library, options)?;
     addresses.dedup_by(|one, other| (&one.device, one.port) == (&other.device, other.port));
     let texts =
         addresses.iter().map(|it| format!("{} port {}, address {}", it.device, it.port, it.ip));
@@ -267,17 +270,23 @@ fn pin(adapter: &Adapter, name: &str, found: &mut Diagnosis) -> Result<(), Verbs
 
 /// Connects the device to itself the same way two replicas connect. Returns whether that worked.
 fn connect(adapter: &Arc<Adapter>, name: &str, found: &mut Diagnosis) -> bool {
-    let tested = negotiation::self_test(adapter, Shapes::ALL).and_then(|shapes| {
-        if !shapes.gathered {
-            found.bad(format!(
-                "{name}: the driver mishandles {}. Replicas avoid them, which is slower, so \
-                 upgrade rdma-core",
-                Shape::Gathered.name()
-            ));
+    let mut shapes = Shapes::ALL;
+    let tested = loop {
+        match negotiation::self_test(adapter, shapes) {
+            Err(SetupError::Shape { shape, is_garbled }) => {
+                // Some devices just lack inline data.
+                if is_garbled || shape != Shape::Inline {
+                    found.bad(format!(
+                        "{name}: the driver mishandles {}. Replicas do without, which is slower, \
+                         so upgrade rdma-core",
+                        shape.name()
+                    ));
+                }
+                shapes = shapes.without(shape);
+            }
+            tested => break tested.and_then(|()| Ok(adapter.queue_pair_for(shapes)?.0.depths())),
         }
-        let (pair, _queue) = adapter.queue_pair_for(shapes)?;
-        Ok(pair.depths())
-    });
+    };
     let works = tested.is_ok();
     match tested {
         Ok(depths) => found.good(format!(

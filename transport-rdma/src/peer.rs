@@ -53,6 +53,10 @@ pub(crate) struct Peer {
     pub(crate) paths: Paths,
     /// When a connection that had passed its probe last showed a fault of a driver.
     suspected_at: Option<Instant>,
+    /// What has last arrived with wrong bytes.
+    pub(crate) corruption: String,
+    /// When the link last left a path because messages could not use it.
+    pub(crate) moved_for_messages_at: Option<Instant>,
     /// The end of the last rest on TCP, and its length.
     rest: Option<(Instant, Duration)>,
     /// The peer's process that `penalty` applies to.
@@ -123,6 +127,8 @@ impl Peer {
             device: 0,
             paths: Paths::default(),
             suspected_at: None,
+            corruption: String::new(),
+            moved_for_messages_at: None,
             rest: None,
             process: None,
             penalty: 0,
@@ -143,13 +149,24 @@ impl Peer {
     pub(crate) fn on_process(&mut self, process: u64) {
         if self.process.replace(process) != Some(process) {
             (self.penalty, self.retry_after) = (0, RETRY_MIN);
-            (self.paths, self.suspected_at, self.rest) = Default::default();
+            (self.paths, self.suspected_at, self.rest, self.corruption) = Default::default();
         }
     }
 
     /// Whether connections must use only the simplest requests.
     pub(crate) fn is_suspect(&self) -> bool {
         self.suspected_at.is_some_and(|at| at.elapsed() < SUSPICION)
+    }
+
+    /// Whether to try another path because this one carries no messages, as when a driver without
+    /// hot removal loses its device. The cause may affect all paths, so one try has to do.
+    pub(crate) fn moves_for_messages(&mut self, now: Instant) -> bool {
+        let is_recent = self.moved_for_messages_at.is_some_and(|at| now < at + SUSPICION);
+        let moves = self.paths.has_alternatives && !is_recent;
+        if moves {
+            self.moved_for_messages_at = Some(now);
+        }
+        moves
     }
 
     /// Returns why RDMA must not be retried yet. A link that may not use TCP has nothing to lose.

@@ -628,6 +628,7 @@ impl Transport for RdmaTransport {
             let advice = "Upgrade rdma-core and the NIC's firmware on both hosts";
             let reason = self.on_device(index, format_args!("{what}. {advice}"));
             tracing::warn!(peer = peer.0, reason, "the peer's RDMA writes arrive with wrong bytes");
+            self.peers[index].corruption.clone_from(&reason);
             self.fail(index, &Failure { reason, cause: Cause::Corruption });
         }
     }
@@ -683,6 +684,7 @@ impl Transport for RdmaTransport {
             control_may_differ: self.is_iwarp(peer),
             device: slot.map(|slot| slot.name.clone()).unwrap_or_default(),
             provider: slot.map(|slot| slot.provider.clone()).unwrap_or_default(),
+            corruption: if entry.is_suspect() { entry.corruption.clone() } else { String::new() },
             encrypted: tcp.encrypted && link.is_none(),
             fallbacks: entry.fallbacks,
             queued_bytes: tcp.queued_bytes + link.map_or(0, Link::queued_bytes),

@@ -220,6 +220,7 @@ impl Peer {
             control_may_differ: false,
             device: String::new(),
             provider: String::new(),
+            corruption: String::new(),
             wire_version: connections.clone().map(|connection| connection.version).min(),
             encrypted: connections.clone().map(|it| it.stream.is_encrypted()).min() == Some(true),
             queued_bytes: connections.map(Connection::queued_bytes).sum(),

@@ -70,6 +70,14 @@ pub(crate) enum ReceiveError {
 }
 
 impl ReceiveError {
+    /// Whether a frame has arrived with wrong bytes, so that its header or its decryption failed.
+    pub(crate) fn is_corruption(&self) -> bool {
+        match self {
+            Self::Broken(error) => error.kind() == io::ErrorKind::InvalidData,
+            _ => matches!(self, Self::Header(_)),
+        }
+    }
+
     /// Whether the peer violated the protocol, in which case we tell it why we are disconnecting.
     pub(crate) const fn is_protocol_violation(&self) -> bool {
         !matches!(self, Self::Closed | Self::Broken(_) | Self::Goodbye(_))

@@ -23,6 +23,7 @@ use quorate_transport::{
     Signaling, Transport, WIRE_VERSIONS, Wake, WireVersions,
 };
 use rustix::event::{PollFd, PollFlags, Timespec};
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -125,6 +126,8 @@ pub struct StreamTransport<C: ?Sized> {
     pub(crate) cluster: u64,
     #[doc(hidden)]
     pub versions: WireVersions,
+    /// See [`Self::take_corrupted`].
+    corrupted: BTreeSet<NodeId>,
     pub(crate) secret: Option<Secret>,
     pub(crate) tls: Option<Tls>,
     pub(crate) recoveries: Recoveries,
@@ -173,6 +176,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             process: random.word(),
             cluster,
             versions: WIRE_VERSIONS,
+            corrupted: BTreeSet::new(),
             secret,
             tls,
             recoveries: Recoveries::default(),
@@ -325,6 +329,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         &mut self.connector
     }
 
+    /// Returns a peer whose control channel has ended with a corrupt frame, once for each.
+    pub fn take_corrupted(&mut self) -> Option<NodeId> {
+        self.corrupted.pop_first()
+    }
+
     /// Returns the stream that a channel runs over, or `None` while the channel is down.
     #[must_use]
     pub fn stream(&self, peer: NodeId, channel: Channel) -> Option<&dyn ByteStream> {
@@ -427,6 +436,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 self.drop_channel(index, channel, &reason, false);
             }
             (Err(error), _) => {
+                if channel == Channel::Control && error.is_corruption() {
+                    self.corrupted.insert(self.peers[index].id);
+                }
                 self.drop_channel(
                     index,
                     channel,

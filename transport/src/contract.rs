@@ -306,6 +306,9 @@ pub struct LinkStatus {
     /// That device's user space driver, such as `mlx5`.
     #[cfg_attr(feature = "serde", serde(default))]
     pub provider: String,
+    /// What has arrived from the peer with wrong bytes in the last hour. Empty if nothing has.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub corruption: String,
     /// The wire version that both ends have agreed on. `None` while the link is down, and if the
     /// transport doesn't negotiate one.
     #[cfg_attr(feature = "serde", serde(default))]

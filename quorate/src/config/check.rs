@@ -136,6 +136,9 @@ impl Config {
         if replica.protocol_max == Some(0) {
             bail!("replica.protocol_max must be at least 1");
         }
+        if rdma.device.as_ref().is_some_and(|list| list.trim_matches([',', ' ']).is_empty()) {
+            bail!("rdma.device names no device: remove it to use all of them");
+        }
         if rdma.port == Some(0) {
             bail!("rdma.port is 0, but a device's ports count from 1");
         }

@@ -51,7 +51,8 @@ use fast_path::Path;
 use parts::{Parts, Running};
 use quorate_consensus::{BootstrapRecord, Message, Nanos, NodeId, Paxos};
 use quorate_pmem_log::{Log, Recovered};
-use quorate_transport::{Channel, Event, Transport, codec};
+use quorate_transport::codec::{self, DecodeError};
+use quorate_transport::{Channel, Event, Transport};
 use startup::bootstrap::{Bootstrap, Candidate};
 use std::sync::Arc;
 use turn::CHECK_INTERVAL;
@@ -453,6 +454,9 @@ impl Node {
                         %peer, %error,
                         "received an invalid control message; resetting the connection"
                     );
+                    if matches!(error, DecodeError::Checksum | DecodeError::ValueChecksum(_)) {
+                        links.transport.report_corruption(peer, "a message is corrupt");
+                    }
                     links
                         .transport
                         .reset(peer, &format!("received an invalid control message: {error}"));

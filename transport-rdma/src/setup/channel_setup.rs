@@ -422,7 +422,7 @@ impl RdmaTransport {
             negotiation.advance(&self.tasks, now, &mut messages)
         };
         let is_complete = negotiation.is_complete();
-        if let Err(error @ SetupError::Shape(shape)) = &result {
+        if let Err(error @ SetupError::Shape { shape, .. }) = &result {
             let Slot { name, provider, shapes, .. } = &mut self.hardware.slots[device];
             if *shapes != shapes.without(*shape) {
                 *shapes = shapes.without(*shape);

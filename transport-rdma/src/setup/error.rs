@@ -19,10 +19,11 @@ pub(crate) enum SetupError {
     #[error(transparent)]
     Post(PostFailure),
     #[error(
-        "the RDMA driver mishandles {}, so the connection is being set up again without them",
-        .0.name()
+        "the RDMA driver {} {}, so the connection is being set up again with simpler requests",
+        if *.is_garbled { "sends wrong bytes for" } else { "does not support" },
+        .shape.name()
     )]
-    Shape(Shape),
+    Shape { shape: Shape, is_garbled: bool },
     #[error(
         "the new RDMA connection delivered wrong bytes, even for the simplest request. Upgrade \
          rdma-core and the NIC's firmware on both hosts"

@@ -129,6 +129,11 @@ impl Hardware {
         };
 
         match hardware.open_first(options) {
+            Ok(()) if options.device.as_ref().is_some_and(|list| list.contains(',')) => {
+                if let Err(error) = selection::check_names(library, options) {
+                    tracing::warn!(%error, "one of the configured RDMA devices is unavailable");
+                }
+            }
             Ok(()) => {}
             Err(error) if !error.is_transient() => return Err(error),
             Err(error) if options.required => return Err(StartError::Required(Box::new(error))),

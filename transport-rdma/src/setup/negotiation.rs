@@ -398,12 +398,11 @@ impl Negotiation {
     }
 }
 
-/// Connects the device to itself and exchanges probes, just like two replicas do. Returns
-/// those of the `shapes` that work.
+/// Connects the device to itself and exchanges probes, just like two replicas do.
 ///
 /// # Errors
-/// Returns the error that would make channels fall back to TCP.
-pub(crate) fn self_test(adapter: &Arc<Adapter>, shapes: Shapes) -> Result<Shapes, SetupError> {
+/// Returns the error that would make channels drop one of the `shapes`, or fall back to TCP.
+pub(crate) fn self_test(adapter: &Arc<Adapter>, shapes: Shapes) -> Result<(), SetupError> {
     struct NoWake;
     impl Wake for NoWake {
         fn wake(&self) {}
@@ -419,15 +418,11 @@ pub(crate) fn self_test(adapter: &Arc<Adapter>, shapes: Shapes) -> Result<Shapes
     let mut other = start(Role::Acceptor)?;
 
     while !(one.is_complete() && other.is_complete()) {
-        let exchanged = exchange(&tasks, &mut one, &mut other)
-            .and_then(|()| exchange(&tasks, &mut other, &mut one));
-        if let Err(SetupError::Shape(shape)) = exchanged {
-            return self_test(adapter, shapes.without(shape));
-        }
-        exchanged?;
+        exchange(&tasks, &mut one, &mut other)?;
+        exchange(&tasks, &mut other, &mut one)?;
         std::thread::sleep(Duration::from_micros(100));
     }
-    Ok(shapes)
+    Ok(())
 }
 
 /// Advances one end, and passes its messages to the other.

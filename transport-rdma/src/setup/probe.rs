@@ -126,7 +126,8 @@ impl Probe {
         let mut arrived = vec![0; round.bytes];
         end.mailbox.memory().copy_out(mailbox::READ_BACK, &mut arrived);
         if arrived != self.pattern(round) {
-            return Err(round.shape().map_or(SetupError::WrongBytes, SetupError::Shape));
+            let garbled = |shape| SetupError::Shape { shape, is_garbled: true };
+            return Err(round.shape().map_or(SetupError::WrongBytes, garbled));
         }
         self.rounds.pop();
         self.post(end)
@@ -138,7 +139,7 @@ impl Probe {
         let is_network = status.is_unreachable() || status == Status::FLUSHED;
         // The round decides, because mana may report an error for the wrong request.
         if let Some(shape) = round.and_then(Round::shape).filter(|_| !is_network) {
-            return SetupError::Shape(shape);
+            return SetupError::Shape { shape, is_garbled: false };
         }
         let feature = match failure.id {
             READ => "RDMA reads (IBV_WR_RDMA_READ)",
@@ -183,7 +184,8 @@ impl Probe {
         }
         // A link cannot sleep without notifications, so a refusal must fail the setup.
         end.queue.arm(Notify::All)?;
-        let refused = |failure| round.shape().map_or(SetupError::Post(failure), SetupError::Shape);
+        let unsupported = |shape| SetupError::Shape { shape, is_garbled: false };
+        let refused = |failure| round.shape().map_or(SetupError::Post(failure), unsupported);
         end.pair.post(write).map_err(refused)?;
 
         let mut read = poster.begin();

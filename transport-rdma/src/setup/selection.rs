@@ -61,6 +61,15 @@ pub(crate) fn list(
     if found.is_empty() { Err(explain(&devices, options)) } else { Ok(found) }
 }
 
+/// Fails if one of the devices that `options` name cannot be opened.
+pub(crate) fn check_names(library: &Library, options: &AdapterOptions) -> Result<(), VerbsError> {
+    options.device.iter().flat_map(|list| split(list)).try_for_each(|it| library.open(it).map(drop))
+}
+
+fn split(list: &str) -> impl Iterator<Item = &str> {
+    list.trim_end_matches([',', ' ']).split(',').map(str::trim)
+}
+
 /// Opens the devices that `options` allow. Fails only if none can be opened.
 fn devices(
     library: &Library,
@@ -68,7 +77,7 @@ fn devices(
     open: &[Device],
 ) -> Result<Vec<Device>, VerbsError> {
     let names = match &options.device {
-        Some(names) => names.split(',').map(|name| name.trim().to_owned()).collect(),
+        Some(list) => split(list).map(str::to_owned).collect(),
         None => library.device_names()?,
     };
     let (mut devices, mut failure) = (Vec::new(), None);
@@ -173,6 +182,17 @@ mod tests {
         fabrics[1].set_port(false);
         fabrics[2].remove_device();
         assert_eq!(selected(&options(&fabrics)), Ok(vec![fabrics[3].address()]));
+    }
+
+    #[test]
+    fn mistyped_standby_device_is_named() {
+        let name = Fabric::new(1).name();
+        let check = |list| {
+            let options = AdapterOptions { device: Some(list), ..AdapterOptions::default() };
+            check_names(&Fabric::library(), &options).map_err(|error| error.to_string())
+        };
+        assert_eq!(check(format!("{name}, ")), Ok(()));
+        assert!(check(format!("{name},nope")).unwrap_err().contains("nope"));
     }
 
     #[test]

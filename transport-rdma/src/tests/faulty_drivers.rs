@@ -94,6 +94,30 @@ fn corruption_leads_to_simple_requests_and_then_to_tcp() {
 }
 
 #[test]
+fn garbled_messages_count_against_the_link() {
+    let mut pair = Pair::with_transport(Fabric::new(1), "rdma");
+    pair.until("messages use RDMA", |pair| pair.a.transport.messages_use_rdma(B));
+    pair.fabric.garble(Some(Garbling::All));
+    pair.a.transport.send(B, Bytes::from(vec![1; 2000])).unwrap();
+    pair.until("the status says so", |pair| {
+        pair.b.transport.status(A).corruption.contains("a message is corrupt")
+    });
+}
+
+#[test]
+fn doctor_reports_wrong_bytes() {
+    for garbling in [Garbling::Gathered, Garbling::Inline] {
+        let fabric = Fabric::new(1);
+        fabric.garble(Some(garbling));
+        let found = crate::diagnosis::diagnose_with(&Fabric::library(), Some(fabric.name()), false);
+        assert!(
+            found.lines.iter().any(|it| !it.good && it.text.contains("mishandles")),
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
 fn garbled_rows_are_noticed() {
     let mut pair = Pair::with_transport(Fabric::new(1), "rdma");
     pair.b.transport.register(RegionId::row(A), ROW_BYTES).unwrap();

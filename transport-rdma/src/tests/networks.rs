@@ -3,7 +3,7 @@
 use super::{A, B, Pair, REGION};
 use crate::{AdapterOptions, connected};
 use quorate_nics::fake::{Fabric, Partition};
-use quorate_transport::Transport;
+use quorate_transport::{Channel, Transport};
 
 fn two_networks() -> (Pair, [&'static Fabric; 2]) {
     let fabrics = [1, 2].map(Fabric::new);
@@ -45,6 +45,15 @@ fn link_moves_without_tcp() {
         pair.until_on(second);
         assert_eq!(pair.tcp_channels(), 0);
     }
+}
+
+#[test]
+fn link_moves_if_only_its_messages_fail() {
+    let (mut pair, [first, second]) = two_networks();
+    pair.until_on(first);
+    first.refuse_queue_pairs(true);
+    pair.a.transport.tcp.reset_channel(B, Channel::Control, "a test");
+    pair.until_on(second);
 }
 
 #[test]

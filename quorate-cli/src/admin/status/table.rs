@@ -43,10 +43,15 @@ pub fn text(polls: &[Poll]) -> String {
         };
     }
 
-    let devices =
-        BTreeSet::from_iter(polls.iter().filter_map(Poll::reachable).flat_map(devices));
+    let devices = BTreeSet::from_iter(polls.iter().filter_map(Poll::reachable).flat_map(devices));
     if !devices.is_empty() {
         let _ = writeln!(out, "\nRDMA devices: {}", Vec::from_iter(devices).join(", "));
+    }
+    for status in polls.iter().filter_map(Poll::reachable) {
+        for peer in status.peers.iter().filter(|peer| !peer.link.corruption.is_empty()) {
+            let (node, from, what) = (status.node, peer.node, &peer.link.corruption);
+            let _ = writeln!(out, "Warning: replica {node} got wrong bytes from {from}: {what}.");
+        }
     }
     out.push('\n');
     out.push_str(&findings(polls));

@@ -481,6 +481,7 @@ impl State {
             control_may_differ: false,
             device: String::new(),
             provider: String::new(),
+            corruption: String::new(),
             wire_version: None,
             encrypted: false,
             queued_bytes: link
