@@ -31,6 +31,8 @@ mkdir -p /new/tmp /new/run /new/dev/shm /new/dev/pts /new/quorate/share /new/lib
 mount -t tmpfs -o mode=0755 run /new/run
 mount -t tmpfs -o mode=1777 shm /new/dev/shm
 mount -t devpts pts /new/dev/pts
+ln -s /proc/self/fd /new/dev/fd
+for link in 0:stdin 1:stdout 2:stderr; do ln -s "fd/${link%:*}" "/new/dev/${link#*:}"; done
 mount -t 9p -o "rw,cache=none,$options" share /new/quorate/share || exec poweroff -f
 release=$(uname -r)
 mkdir -p "/new/lib/modules/$release"
