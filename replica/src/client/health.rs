@@ -220,9 +220,8 @@ impl Handle {
             service::disk(&mut page, directory);
         }
         process::add(&mut page);
-        if status.peers.iter().any(|peer| peer.link.configured_transport == "rdma") {
-            rdma::add(&mut page, rdma::DEVICES.as_ref());
-        }
+        let uses_rdma = status.peers.iter().any(|peer| peer.link.configured_transport == "rdma");
+        rdma::add(&mut page, uses_rdma.then_some(rdma::DEVICES.as_ref()));
         health.callbacks().metrics.iter().for_each(|add| add(&mut page, status));
         page.into_text()
     }

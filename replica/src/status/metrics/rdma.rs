@@ -22,9 +22,10 @@ fn entries(directory: &Path) -> Vec<(String, PathBuf)> {
     entries
 }
 
-pub(crate) fn add(page: &mut Page, devices: &Path) {
+/// Without the directory of the `devices`, the family has no samples.
+pub(crate) fn add(page: &mut Page, devices: Option<&Path>) {
     let mut samples = Vec::new();
-    for (device, path) in entries(devices) {
+    for (device, path) in devices.map(entries).unwrap_or_default() {
         for (port, path) in entries(&path.join("ports")) {
             let counters = ["counters", "hw_counters"].map(|name| entries(&path.join(name)));
             for (counter, path) in counters.into_iter().flatten() {
@@ -62,7 +63,7 @@ mod tests {
             fs::write(path, value).unwrap();
         }
         let mut page = Page::default();
-        add(&mut page, root.path());
+        add(&mut page, Some(root.path()));
         let text = page.into_text();
         let samples =
             text.lines().filter_map(|it| it.strip_prefix("quorate_rdma_port_events_total"));
