@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 const BUSY_REQUESTS: u32 = 32;
 const BUSY_TIME: Duration = Duration::from_millis(100);
 
-/// Moves the task of one connection. Its socket follows.
+/// Moves the task of one connection. The socket moves on its next read or write.
 #[derive(Debug)]
 pub(super) struct Mover {
     event_loop: Arc<EventLoop>,
@@ -64,8 +64,8 @@ impl Mover {
         }
     }
 
-    /// Runs `work` here until the connection is busy, and then in the event loop. It comes back if
-    /// the replica stops, because its client still has to be told so.
+    /// Runs `work` on the calling task until the connection is busy, then moves it to the event
+    /// loop. If the replica stops, `work` resumes on the calling task to notify the client.
     pub(super) async fn run(&self, mut work: Work) {
         tokio::select! {
             () = &mut work => return,

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 
 /// How many of a host's addresses are considered.
 const ADDRESSES_MAX: usize = 32;
-/// A channel is down while it tries a path, so after this many it uses TCP, and tries the others in
-/// the background.
+/// Once this many paths have failed, the channel falls back to TCP and tries the rest in the
+/// background. The limit bounds downtime, since a channel is down while it waits for a path.
 const TRIED_MAX: usize = 3;
 /// What a failure adds to a path's demerits. Once a connection has proved steady, earlier failures
 /// count only 1, which orders the paths but doesn't rule them out.
@@ -23,7 +23,7 @@ pub(crate) type Path = [IpAddr; 2];
 pub(crate) struct Candidate {
     pub(crate) ip: IpAddr,
     pub(crate) prefix: u8,
-    /// The addresses of one port have the same number.
+    /// The index of its port among those of its end.
     pub(crate) nic: u8,
 }
 
@@ -75,7 +75,8 @@ pub(crate) fn choose(listener: &Addresses, dialer: &Addresses) -> Option<Choice>
         dialer.candidates.iter().filter_map(move |other| Some((is_routed(one, other)?, one, other)))
     });
     let mut pairs: Vec<_> = pairs.collect();
-    // Hosts are usually cabled alike, and a second path should share no port with the first.
+    // Prefer pairs in the same subnet, then pairs with matching NIC indices. Hosts are usually
+    // cabled alike, and pairing 0-0, 1-1, ... gives fallback paths that share no port.
     pairs.sort_by_key(|(is_routed, one, other)| (*is_routed, one.nic.abs_diff(other.nic)));
 
     // Further addresses on the same two ports would fail together with the first.
@@ -111,7 +112,7 @@ pub(crate) struct Paths {
     pub(crate) demerits: BTreeMap<Path, u32>,
     /// The path of the newest attempt, once that has chosen one.
     pub(crate) current: Option<Path>,
-    /// Whether there has ever been a choice.
+    /// Whether any attempt so far had more than one path to choose from.
     pub(crate) has_alternatives: bool,
     /// The last path that has passed its probes.
     proved: Option<Path>,

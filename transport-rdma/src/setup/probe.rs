@@ -133,11 +133,12 @@ impl Probe {
         self.post(end)
     }
 
-    /// The error for a failed completion, at an end that may not have started its `probe`.
+    /// Converts a failed completion to an error. `probe` is `None` if this end hasn't started one.
     pub(crate) fn error(probe: Option<&Self>, failure: &Completion) -> SetupError {
         let (round, status) = (probe.and_then(|probe| probe.rounds.last()), failure.status);
         let is_network = status.is_unreachable() || status == Status::FLUSHED;
-        // The round decides, because mana may report an error for the wrong request.
+        // Blame the current round's shape regardless of `failure.id`, because Azure's mana driver
+        // may report the error against the wrong request.
         if let Some(shape) = round.and_then(Round::shape).filter(|_| !is_network) {
             return SetupError::Shape { shape, is_garbled: false };
         }
@@ -169,7 +170,7 @@ impl Probe {
         if round.is_inline {
             write.write_inline(WRITE, target, round.ranges().map(|it| &pattern[it]), immediate);
         } else {
-            // A record's pieces alternate between two registrations as well.
+            // Alternate the pieces between two memory regions, as the write of a real record does.
             let regions = [(&end.mailbox, mailbox::PATTERN), (&end.second_source, 0)];
             let place = |(index, range): (usize, Range<usize>)| {
                 let (region, start) = regions[index % 2];
@@ -182,7 +183,7 @@ impl Probe {
         if round.wakes && end.is_iwarp {
             write.send(WRITE, end.mailbox.source(mailbox::PATTERN, PROBE_SEND_BYTES));
         }
-        // A link cannot sleep without notifications, so a refusal must fail the setup.
+        // A link cannot sleep without notifications, so the setup fails if we can't arm the queue.
         end.queue.arm(Notify::All)?;
         let unsupported = |shape| SetupError::Shape { shape, is_garbled: false };
         let refused = |failure| round.shape().map_or(SetupError::Post(failure), unsupported);
@@ -191,7 +192,8 @@ impl Probe {
         let mut read = poster.begin();
         read.read(READ, target, end.mailbox.sink(mailbox::READ_BACK, round.bytes));
         read.signal_last();
-        // mana refuses this too if the write has already failed.
+        // The mana driver rejects the read if the write has already failed, so we handle this error
+        // like a rejected write.
         end.pair.post(read).map_err(refused)
     }
 }
