@@ -17,6 +17,20 @@ fn connect(address: &str) -> BufReader<TcpStream> {
     stream
 }
 
+/// Waits until `command` no longer wakes the runtime of `process`.
+pub(crate) fn await_replica_thread(process: u32, mut command: impl FnMut()) {
+    // If commands needed the runtime, every one of them would wake it. Timers wake it too,
+    // especially on a slow machine, so we count the commands that caused no wake-up.
+    wait("that 8 of 20 commands wake no other thread", PATIENCE, || {
+        let undisturbed = (0..20).filter(|_| {
+            let before = runtime_wake_ups(process);
+            command();
+            runtime_wake_ups(process) == before
+        });
+        (undisturbed.count() >= 8).then_some(())
+    });
+}
+
 /// How often the threads of the runtime have blocked (proc_pid_status(5)).
 fn runtime_wake_ups(process: u32) -> u64 {
     let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
@@ -36,16 +50,7 @@ fn store_commands_need_no_second_thread_and_their_stages_are_reported() {
     let process = cluster.report(leader).unwrap().process;
     let mut client = Client::new(&cluster.address(leader));
 
-    // If commands needed the runtime, every one of them would wake it. Timers wake it too,
-    // especially on a slow machine, so we count the commands that caused no wake-up.
-    wait("that 8 of 20 commands wake no other thread", PATIENCE, || {
-        let undisturbed = (0..20).filter(|_| {
-            let before = runtime_wake_ups(process);
-            client.insist("INCR count");
-            runtime_wake_ups(process) == before
-        });
-        (undisturbed.count() >= 8).then_some(())
-    });
+    await_replica_thread(process, || drop(client.insist("INCR count")));
 
     let stages = wait("all stages", PATIENCE, || {
         client.insist("INCR count");

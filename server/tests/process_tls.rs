@@ -3,6 +3,7 @@
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::{Cluster, Directory, PATIENCE, QUORATE, Replica, quorate, wait};
 use crate::process_clients;
+use crate::process_event_loop::await_replica_thread;
 use quorate::tls::provider;
 use quorate_cli::config::Config;
 use std::io::{self, BufReader, Read, Write};
@@ -111,6 +112,29 @@ fn start_one(certificates: &Certificates, adjust: impl Fn(&mut Config)) -> Clust
         ping(certificates.connect(&cluster.address(1), true)).ok()
     });
     cluster
+}
+
+#[test]
+fn a_connection_moves_to_the_replicas_thread_and_back() {
+    let certificates = Certificates::create();
+    let cluster = start_one(&certificates, |config| {
+        config.client.threads = 1;
+        config.client.tls_only = false;
+    });
+    cluster.init();
+    let process = cluster.report(cluster.leader()).unwrap().process;
+    let mut connection = certificates.connect(&cluster.address(1), false).unwrap();
+    let value = vec![b'v'; 1 << 20];
+
+    for _ in 0..3 {
+        await_replica_thread(process, || drop(call(&mut connection, &[b"INCR", b"n"]).unwrap()));
+        let set = encode(&[b"SET".as_slice(), b"key", &value]);
+        let pipeline = [&set[..], b"GET key\r\nCLIENT GETNAME\r\nGET key\r\n"].concat();
+        connection.get_mut().write_all(&pipeline).unwrap();
+        let [set, first, name, second] = [(); 4].map(|()| read_reply(&mut connection).unwrap());
+        assert!(set.is_ok() && name == Reply::Bulk(None));
+        assert!(first == Reply::Bulk(Some(value.clone())) && first == second);
+    }
 }
 
 #[test]

@@ -11,8 +11,7 @@
 use crate::backend::Backend;
 use crate::commands::info::REDIS_VERSION;
 use crate::commands::{resolve, sentinel};
-use crate::connection::handshake::{self, Accepted};
-use crate::connection::listener::Duplex;
+use crate::connection::handshake;
 use crate::settings::Settings;
 use crate::statistics::Statistics;
 use crate::wire::keyword::is;
@@ -90,11 +89,7 @@ impl<B: Backend> SentinelPort<B> {
     }
 
     async fn serve_client(self: Arc<Self>, stream: Connection, id: i64) -> io::Result<()> {
-        let mut stream: Box<dyn Duplex> =
-            match handshake::accept(stream, &self.settings, &self.statistics).await? {
-                Accepted::Plaintext(stream) => Box::new(stream),
-                Accepted::Encrypted(stream) => Box::new(stream),
-            };
+        let mut stream = handshake::accept(stream, &self.settings, &self.statistics).await?;
         let mut client = Client {
             id,
             protocol: Protocol::Resp2,

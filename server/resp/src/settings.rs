@@ -33,7 +33,7 @@ pub struct Settings {
     pub sentinel_name: String,
     /// TLS; `None` for plaintext only.
     pub tls: Option<Tls>,
-    /// If set, plaintext connections move to this event loop while they send only store commands.
+    /// If set, TCP connections move to this event loop while they send only store commands.
     pub event_loop: Option<Arc<EventLoop>>,
     /// What `CONFIG SET loglevel` changes; `None` if the process has no log.
     pub log_filter: Option<&'static dyn LogFilter>,

@@ -4,7 +4,8 @@
 //! peeks at the first byte without consuming it. This also lets us send a readable error to a
 //! plaintext client when the port requires TLS.
 
-use crate::connection::close;
+use super::close;
+use super::stream::Stream;
 use crate::settings::{Settings, Tls};
 use crate::statistics::Statistics;
 use quorate::sockets::Connection;
@@ -15,7 +16,6 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 /// The first byte of a TLS connection. No Redis request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -29,12 +29,6 @@ const DISCARDED_BYTES_MAX: usize = 1 << 20;
 /// The reply to a plaintext client on a port that requires TLS. The CLI matches on this text.
 pub const TLS_REQUIRED: &str = "-ERR this port requires TLS";
 
-/// A connection that can serve requests.
-pub(crate) enum Accepted {
-    Plaintext(Connection),
-    Encrypted(Box<TlsStream<Connection>>),
-}
-
 /// Performs the TLS handshake if the client starts one.
 ///
 /// # Errors
@@ -43,12 +37,12 @@ pub(crate) async fn accept(
     stream: Connection,
     settings: &Settings,
     statistics: &Statistics,
-) -> io::Result<Accepted> {
+) -> io::Result<Stream> {
     match &settings.tls {
         // Boxed, because otherwise every connection's future would be large enough to hold a
         // handshake.
         Some(tls) => Box::pin(tls.accept(stream, settings.idle_timeout, statistics)).await,
-        None => Ok(Accepted::Plaintext(stream)),
+        None => Ok(Stream::Tcp(stream)),
     }
 }
 
@@ -58,7 +52,7 @@ impl Tls {
         mut stream: Connection,
         idle_timeout: Option<Duration>,
         statistics: &Statistics,
-    ) -> io::Result<Accepted> {
+    ) -> io::Result<Stream> {
         // A TLS client starts at once. A plaintext client may idle before its first request.
         let limit = if self.is_required { Some(HANDSHAKE_TIMEOUT) } else { idle_timeout };
         let mut first = [0];
@@ -69,7 +63,7 @@ impl Tls {
         let client = stream.get_ref().peer_addr().ok();
         if first != [TLS_HANDSHAKE] {
             if !self.is_required {
-                return Ok(Accepted::Plaintext(stream));
+                return Ok(Stream::Tcp(stream));
             }
             let reason = "this port requires TLS, but the client sent plaintext. Enable TLS in \
                           that client";
@@ -83,8 +77,8 @@ impl Tls {
             return Err(io::ErrorKind::InvalidData.into());
         }
 
-        let handshake =
-            TlsAcceptor::from(self.certificates.config().server).accept(stream).into_fallible();
+        let acceptor = TlsAcceptor::from(self.certificates.config().server);
+        let handshake = acceptor.accept(Stream::Tcp(stream)).into_fallible();
         let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, handshake).await else {
             let reason = "the TLS handshake timed out. If this persists, check the network, \
                           including its MTU";
@@ -92,7 +86,7 @@ impl Tls {
             return Err(io::ErrorKind::TimedOut.into());
         };
         match handshake {
-            Ok(stream) => Ok(Accepted::Encrypted(Box::new(stream))),
+            Ok(stream) => Ok(Stream::Tls(Box::new(stream))),
             Err((error, mut stream)) => {
                 let reason = format!(
                     "the TLS handshake failed ({error}). If this persists, check the client's TLS \

@@ -6,7 +6,7 @@
 
 use crate::backend::Backend;
 use crate::connection::Connection;
-use crate::connection::handshake::{self, Accepted};
+use crate::connection::handshake;
 use crate::connection::stream::Stream;
 use crate::session::RedisSession;
 use crate::settings::Settings;
@@ -190,19 +190,10 @@ async fn serve_client<B: Backend>(
         accepted = handshake::accept(stream, &session.settings, &session.statistics) => accepted,
     };
     // An error only closes this connection, and the client will notice that.
-    let _: io::Result<()> = match accepted {
-        Ok(Accepted::Plaintext(stream)) => {
-            let connection = Connection::new(Stream::Tcp(stream), backend, session, stopped);
-            connection.accepted_after(absences).serve_plaintext().await
-        }
-        // Boxed, because otherwise a plaintext connection's future would also reserve memory for
-        // TLS.
-        Ok(Accepted::Encrypted(stream)) => {
-            let connection = Connection::new(Stream::Other(stream), backend, session, stopped);
-            Box::pin(connection.accepted_after(absences).serve()).await
-        }
-        Err(error) => Err(error),
-    };
+    if let Ok(stream) = accepted {
+        let connection = Connection::new(stream, backend, session, stopped);
+        let _ = connection.accepted_after(absences).serve_socket().await;
+    }
 }
 
 /// Sends the error without blocking. A new socket's buffer always has space for one line.
@@ -223,14 +214,8 @@ async fn reject_with_tls(
     _permit: OwnedSemaphorePermit,
 ) {
     let rejected = async {
-        match handshake::accept(stream, &settings, &statistics).await? {
-            Accepted::Plaintext(mut stream) => {
-                handshake::reject(&mut stream, TOO_MANY_CLIENTS).await
-            }
-            Accepted::Encrypted(mut stream) => {
-                handshake::reject(&mut stream, TOO_MANY_CLIENTS).await
-            }
-        }
+        let mut stream = handshake::accept(stream, &settings, &statistics).await?;
+        handshake::reject(&mut stream, TOO_MANY_CLIENTS).await
     };
     // The client may be gone.
     let _ = timeout(REJECTION_TIMEOUT, rejected).await;

@@ -16,7 +16,7 @@ pub(crate) mod handshake;
 pub(crate) mod listener;
 mod outage;
 mod presence;
-mod stream;
+pub(crate) mod stream;
 mod tally;
 
 use crate::backend::{Backend, SubmitError};
@@ -88,7 +88,7 @@ pub struct Connection<S, B> {
 impl<B: Backend> Connection<Stream, B> {
     /// Like [`Connection::serve`], but moves to the replica's thread while the client sends only
     /// store commands.
-    pub(crate) async fn serve_plaintext(mut self) -> io::Result<()> {
+    pub(crate) async fn serve_socket(mut self) -> io::Result<()> {
         let Some(event_loop) = self.settings.event_loop.clone() else { return self.serve().await };
 
         while self.serve_while(|batch| !batch.has_streak()).await? {

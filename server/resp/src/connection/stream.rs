@@ -8,22 +8,31 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_rustls::server::TlsStream;
 
 pub(crate) enum Stream {
-    /// Plaintext TCP on a client thread.
+    /// TCP on a client thread.
     Tcp(Connection),
-    /// Plaintext TCP on the replica's thread.
+    /// TCP on the replica's thread.
     InEventLoop(Connection<LoopSocket>),
-    /// TLS or RDMA, which stay on client threads.
+    /// TLS over one of those.
+    Tls(Box<TlsStream<Stream>>),
+    /// RDMA, which stays on client threads.
     Other(Box<dyn Duplex>),
 }
 
 impl Stream {
-    /// Moves a plaintext socket from a client thread to the replica's thread, or back.
+    /// Moves a socket from a client thread to the replica's thread, or back.
     pub(super) fn switch_threads(self, event_loop: &Arc<EventLoop>) -> io::Result<Self> {
         match self {
             Self::Tcp(stream) => stream.convert(|it| event_loop.adopt(it)).map(Self::InEventLoop),
             Self::InEventLoop(socket) => socket.convert(LoopSocket::release).map(Self::Tcp),
+            Self::Tls(mut stream) => {
+                let (socket, _) = stream.get_mut();
+                let taken = std::mem::replace(socket, Self::Other(Box::new(tokio::io::empty())));
+                *socket = taken.switch_threads(event_loop)?;
+                Ok(Self::Tls(stream))
+            }
             Self::Other(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
@@ -32,6 +41,7 @@ impl Stream {
         Pin::new(match self.get_mut() {
             Self::Tcp(stream) => stream,
             Self::InEventLoop(socket) => socket,
+            Self::Tls(stream) => stream.as_mut(),
             Self::Other(stream) => stream.as_mut(),
         })
     }
@@ -62,6 +72,10 @@ impl AsyncWrite for Stream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.io().poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        !matches!(self, Self::Other(stream) if !stream.is_write_vectored())
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
