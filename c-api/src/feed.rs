@@ -128,7 +128,7 @@ pub unsafe extern "C" fn quorate_feed_poll(
         let feed = required(feed, "feed")?;
         // SAFETY: the caller passes space for `capacity` events, or NULL.
         let events = unsafe { poll_buffer(events, capacity, "events") }?;
-        *count = Arc::clone(&feed.signal).wait_for(timeout_ms, || feed.poll(events))?;
+        *count = Arc::clone(&feed.signal).wait_for(timeout_ms, None, || feed.poll(events))?;
         Ok(())
     })
 }

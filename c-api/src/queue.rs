@@ -230,7 +230,12 @@ impl Requests {
         self.count += 1;
         let index = match request {
             Request::Reply(pending) => {
-                let pending = pending.with_slot();
+                // A request with a waiter counts as relying on the client's thread, but a poll can
+                // do that thread's work.
+                let pending = match signal.has_descriptor() {
+                    true => pending.with_slot(),
+                    false => pending.with_waiter(None).with_slot(),
+                };
                 if let Some(index) = self.task_of(&pending) {
                     return self.tasks[index].batch.push_back((user_data, pending));
                 }
@@ -396,7 +401,11 @@ pub unsafe extern "C" fn quorate_poll(
         let queue = required(queue, "queue")?;
         // SAFETY: the caller passes space for `capacity` completions, or NULL.
         let completions = unsafe { poll_buffer(completions, capacity, "completions") }?;
-        *count = queue.signal.wait_for(timeout_ms, || Ok(queue.poll(completions)))?;
+        let client = match &queue.default_endpoint {
+            Endpoint::Client(client) => Some(client),
+            Endpoint::Replica(..) => None,
+        };
+        *count = queue.signal.wait_for(timeout_ms, client, || Ok(queue.poll(completions)))?;
         Ok(())
     })
 }

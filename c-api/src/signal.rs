@@ -3,6 +3,7 @@
 
 use crate::error::{Result, reject_in_callback};
 use parking_lot::{Condvar, Mutex};
+use quorate::Client;
 use rustix::event::{EventfdFlags, eventfd};
 use std::ffi::c_int;
 use std::io;
@@ -18,6 +19,7 @@ pub(crate) struct Signal {
     raised: Condvar,
     /// Whether [`Readiness::woken`] has entries, so that submitting a request needs no lock.
     has_woken: AtomicBool,
+    has_descriptor: AtomicBool,
 }
 
 #[derive(Default)]
@@ -46,6 +48,12 @@ impl Signal {
     #[inline]
     pub(crate) fn has_woken(&self) -> bool {
         self.has_woken.load(Ordering::Relaxed)
+    }
+
+    /// Whether the owner may wait elsewhere than in [`Signal::wait_for`].
+    #[inline]
+    pub(crate) fn has_descriptor(&self) -> bool {
+        self.has_descriptor.load(Ordering::Relaxed)
     }
 
     /// Swaps the list of woken tasks with `empty`.
@@ -80,7 +88,19 @@ impl Signal {
     }
 
     /// Returns false if the deadline passes first.
-    fn wait(&self, deadline: Option<Instant>) -> bool {
+    fn wait(&self, deadline: Option<Instant>, client: Option<&Client>) -> bool {
+        let is_over = || deadline.is_some_and(|at| Instant::now() >= at);
+        let mut waiter = client.and_then(Client::waiter);
+        match &mut waiter {
+            None => {}
+            // A caller that doesn't wait leaves the connection to the client's thread.
+            Some(waiter) if is_over() => waiter.set_asleep(true),
+            Some(waiter) => {
+                let mut is_done = || self.readiness.lock().is_raised || is_over();
+                waiter.work_until(&mut is_done, std::thread::yield_now);
+            }
+        }
+
         let mut readiness = self.readiness.lock();
         match deadline {
             None => self.raised.wait_while(&mut readiness, |it| !it.is_raised),
@@ -89,10 +109,12 @@ impl Signal {
         readiness.is_raised
     }
 
-    /// Calls `poll` until it has found something, or `timeout_ms` has passed.
+    /// Calls `poll` until it has found something, or `timeout_ms` has passed. Meanwhile, this
+    /// thread may serve the connection of `client`.
     pub(crate) fn wait_for(
         &self,
         timeout_ms: c_int,
+        client: Option<&Client>,
         mut poll: impl FnMut() -> Result<usize>,
     ) -> Result<usize> {
         reject_in_callback()?;
@@ -102,7 +124,7 @@ impl Signal {
             let deadline = timeout.map(|timeout| Instant::now() + timeout);
             // Even without a timeout, we return nothing only after seeing the signal lowered.
             // Otherwise an edge-triggered caller would never get another event.
-            while count == 0 && self.wait(deadline) {
+            while count == 0 && self.wait(deadline, client) {
                 count = poll()?;
             }
         }
@@ -117,6 +139,7 @@ impl Signal {
                 eventfd(readiness.is_raised.into(), EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?
             }
         };
+        self.has_descriptor.store(true, Ordering::Relaxed);
         Ok(readiness.descriptor.insert(descriptor).as_raw_fd())
     }
 

@@ -283,6 +283,35 @@ static void a_trimmed_feed_says_where_to_resume(quorate_queue *queue) {
     quorate_feed_free(feed);
 }
 
+// After many lone requests, a blocking poll serves the connection in place of the client's thread.
+static void propose_one_by_one(quorate_queue *queue) {
+    uint64_t first = count_of(AWAIT(queue, quorate_propose, "", 0, 0));
+    for (int i = 1; i < 200; i++) {
+        REQUIRE(count_of(AWAIT(queue, quorate_propose, "", 0, 0)) == first + i);
+    }
+}
+
+static void a_caller_can_change_how_it_waits(void) {
+    quorate_queue *queue = connect_with(with_secret(SECRET));
+    quorate_completion done;
+    size_t count;
+    propose_one_by_one(queue);
+    OK(quorate_poll(queue, &done, 1, 5, &count));
+    REQUIRE(count == 0);
+
+    propose_one_by_one(queue);
+    OK(quorate_propose(queue, "", 0, 7));
+    while (count == 0) OK(quorate_poll(queue, &done, 1, 0, &count));
+    REQUIRE(done.code == QUORATE_OK && done.user_data == 7);
+
+    propose_one_by_one(queue);
+    OK(quorate_propose(queue, "", 0, 8));
+    struct pollfd readable = {.events = POLLIN};
+    OK(quorate_queue_fd(queue, &readable.fd));
+    REQUIRE(poll(&readable, 1, 30000) == 1 && await(queue, QUORATE_OK).user_data == 8);
+    quorate_queue_free(queue);
+}
+
 static void freeing_a_client_loses_no_command(void) {
     uint64_t before = count_of(AWAIT(local, quorate_query, "", 0, 0));
     quorate_queue *queue = connect_with(with_secret(SECRET));
@@ -372,6 +401,7 @@ int main(void) {
     the_state_machine_keeps_and_ends_sessions(remote);
     a_feed_resumes_from_text(local), a_feed_resumes_from_text(remote);
     a_trimmed_feed_says_where_to_resume(local), a_trimmed_feed_says_where_to_resume(remote);
+    a_caller_can_change_how_it_waits();
     freeing_a_client_loses_no_command();
     a_client_upgrades_to_shared_memory();
     quorate_queue_free(remote);

@@ -123,17 +123,18 @@ impl CallerBorrower {
 }
 
 impl WaitingWork for CallerBorrower {
-    fn work_until(&self, is_done: &mut dyn FnMut() -> bool, pause: fn()) {
+    fn work_until(&self, is_done: &mut dyn FnMut() -> bool, pause: fn()) -> bool {
         self.take_unsent();
         if self.sleepers.load(SeqCst) > 0 {
-            return self.lone_waits.store(0, SeqCst);
+            self.lone_waits.store(0, SeqCst);
+            return false;
         }
         if self.lone_waits.load(SeqCst) < LONE_WAITS_MIN {
             self.lone_waits.fetch_add(1, SeqCst);
-            return;
+            return false;
         }
         if std::process::id() != self.process || self.is_working.swap(true, SeqCst) {
-            return;
+            return false;
         }
 
         let has_finished = self.work(is_done, pause);
@@ -142,6 +143,7 @@ impl WaitingWork for CallerBorrower {
         if !has_finished || !is_alone {
             self.hand_back();
         }
+        has_finished
     }
 
     fn add_sleeper(&self) {

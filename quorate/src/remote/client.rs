@@ -271,8 +271,11 @@ impl Client {
         pending.with_waiter(self.waiter())
     }
 
+    /// Lets a caller do the work of the client's thread while it waits.
     #[inline]
-    pub(super) fn waiter(&self) -> Option<Waiter> {
+    #[must_use]
+    #[doc(hidden)]
+    pub fn waiter(&self) -> Option<Waiter> {
         self.shared.thread.as_ref().map(|it| Waiter::new(Arc::clone(&it.borrower) as _))
     }
 

@@ -176,10 +176,8 @@ impl<T> Pending<T> {
                 }
                 outcome.is_some()
             };
-            waiter.set_asleep(false);
-            waiter.work.work_until(&mut is_done, pause);
+            waiter.work_until(&mut is_done, pause);
         }
-        waiter.set_asleep(outcome.is_none());
         self.waiter = Some(waiter);
         outcome
     }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 /// Work that produces outcomes, and that a waiting thread can take over from the thread that
 /// normally does it.
 pub trait WaitingWork: std::fmt::Debug + Send + Sync {
-    /// Works until `is_done`, or until that stops paying off. Calls `pause` while it busy-polls.
-    fn work_until(&self, is_done: &mut dyn FnMut() -> bool, pause: fn());
+    /// Works until `is_done`, or returns false once that stops paying off. Calls `pause` while it
+    /// busy-polls.
+    fn work_until(&self, is_done: &mut dyn FnMut() -> bool, pause: fn()) -> bool;
 
     /// Records that a caller now relies on another thread to do the work.
     fn add_sleeper(&self);
@@ -18,7 +19,7 @@ pub trait WaitingWork: std::fmt::Debug + Send + Sync {
 /// One caller's use of some [`WaitingWork`].
 #[derive(Debug)]
 pub struct Waiter {
-    pub(crate) work: Arc<dyn WaitingWork>,
+    work: Arc<dyn WaitingWork>,
     is_asleep: bool,
 }
 
@@ -28,6 +29,13 @@ impl Waiter {
     #[must_use]
     pub fn new(work: Arc<dyn WaitingWork>) -> Self {
         Self { work, is_asleep: false }
+    }
+
+    /// See [`WaitingWork::work_until`]. If that gives up, the caller relies on another thread.
+    pub fn work_until(&mut self, is_done: &mut dyn FnMut() -> bool, pause: fn()) {
+        self.set_asleep(false);
+        let has_finished = self.work.work_until(is_done, pause);
+        self.set_asleep(!has_finished);
     }
 
     /// Sets whether the caller relies on another thread.
