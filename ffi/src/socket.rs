@@ -1,5 +1,6 @@
-//! Linux socket options that neither `socket2` nor `rustix` wraps.
+//! Linux socket options that neither `socket2` nor `rustix` wraps, and reads into a `BufMut`.
 
+use bytes::BufMut;
 use libc::{c_int, socklen_t};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -76,6 +77,23 @@ pub fn round_trip_time(socket: impl AsFd) -> io::Result<Duration> {
     const INDEX: usize = std::mem::offset_of!(libc::tcp_info, tcpi_rtt) / size_of::<u32>();
     let words: [u32; INDEX + 1] = get(socket, libc::IPPROTO_TCP, libc::TCP_INFO)?;
     Ok(Duration::from_micros(words[INDEX].into()))
+}
+
+/// Reads once into the spare capacity of `buffer`, without zeroing it first. Returns the length.
+///
+/// # Errors
+/// Those of recv(2).
+#[inline]
+pub fn receive(socket: impl AsFd, buffer: &mut impl BufMut) -> io::Result<usize> {
+    let space = buffer.chunk_mut();
+    let descriptor = socket.as_fd().as_raw_fd();
+    // SAFETY: the kernel may write `space.len()` bytes at this pointer, which we borrow
+    // exclusively.
+    let length = unsafe { libc::recv(descriptor, space.as_mut_ptr().cast(), space.len(), 0) };
+    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
+    // SAFETY: this many bytes of the chunk must be initialized, and the kernel has written them.
+    unsafe { buffer.advance_mut(length) };
+    Ok(length)
 }
 
 fn set(socket: impl AsFd, option: c_int, value: c_int) -> io::Result<()> {

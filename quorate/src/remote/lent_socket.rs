@@ -1,7 +1,7 @@
 //! [`LentSocket`], a client's TCP socket that a waiting caller can poll.
 
 use super::shared_tasks::SharedTasks;
-use crate::sockets::reader::{Reader, pending_if_blocked};
+use crate::sockets::nonblocking::{pending_if_blocked, read_once};
 use parking_lot::Mutex;
 use quorate_transport_tcp::connections::shut_down;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -63,14 +63,13 @@ impl Watch {
 pub(super) struct LentSocket {
     stream: Arc<TcpStream>,
     registration: Option<AsyncFd<Arc<TcpStream>>>,
-    reader: Reader,
     tasks: SharedTasks,
 }
 
 impl LentSocket {
     pub(super) fn new(socket: tokio::net::TcpStream, tasks: SharedTasks) -> io::Result<Self> {
         let stream = Arc::new(socket.into_std()?);
-        Ok(Self { stream, registration: None, reader: Reader::default(), tasks })
+        Ok(Self { stream, registration: None, tasks })
     }
 
     /// Tells the borrower what to wait for, and registers with the runtime if there is none.
@@ -119,13 +118,12 @@ impl AsyncRead for LentSocket {
         let is_readable = this.watch(context, |it| std::mem::take(&mut it.is_readable))?;
         let Some(registration) = &this.registration else {
             // The borrower's polls are level-triggered, so the next one finds what is left.
-            let read =
-                if is_readable { this.reader.read(&this.stream, buffer) } else { Poll::Pending };
+            let read = if is_readable { read_once(&this.stream, buffer) } else { Poll::Pending };
             return read.map_ok(drop);
         };
         loop {
             let mut readiness = ready!(registration.poll_read_ready(context))?;
-            let read = this.reader.read(&this.stream, buffer)?;
+            let read = read_once(&this.stream, buffer)?;
             if read != Poll::Ready(true) {
                 readiness.clear_ready();
             }

@@ -6,7 +6,7 @@
 //! just as they would on any other thread. If a slow state machine is holding up the replica's
 //! thread, the connections run on the tokio runtime instead.
 
-use super::reader::{Reader, pending_if_blocked};
+use super::nonblocking::{pending_if_blocked, read_once};
 use crate::front_end::{Executor, FrontEnd, LocalClient};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Registry, Token};
@@ -118,7 +118,7 @@ impl EventLoop {
         let interest = Interest::READABLE | Interest::WRITABLE;
         self.registry.register(&mut SourceFd(&descriptor), Token(index), interest)?;
         let registration = Registration { event_loop: Arc::clone(self), index };
-        Ok(LoopSocket { registration, stream, must_yield: false, reader: Reader::default() })
+        Ok(LoopSocket { registration, stream, must_yield: false })
     }
 
     /// Collects socket events. Returns whether there is work.
@@ -235,7 +235,6 @@ pub struct LoopSocket {
     stream: TcpStream,
     /// Forces a yield between two reads, so that a fast client cannot starve other tasks.
     must_yield: bool,
-    reader: Reader,
 }
 
 impl LoopSocket {
@@ -273,8 +272,7 @@ impl AsyncRead for LoopSocket {
         }
 
         // A short read means that the socket is drained, and new data will trigger another event.
-        let Self { reader, stream, must_yield, .. } = &mut *self;
-        *must_yield = ready!(reader.read(stream, buffer))?;
+        self.must_yield = ready!(read_once(&self.stream, buffer))?;
         Poll::Ready(Ok(()))
     }
 }

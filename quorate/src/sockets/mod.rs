@@ -11,9 +11,9 @@ mod event_loop;
 mod listener;
 mod lockout;
 #[cfg(feature = "tokio")]
-mod pending_logins;
+pub(crate) mod nonblocking;
 #[cfg(feature = "tokio")]
-pub(crate) mod reader;
+mod pending_logins;
 #[cfg(all(test, feature = "tokio"))]
 mod tests;
 mod threads;
