@@ -87,30 +87,26 @@ fn grisu2(number: f64) -> (u64, i32) {
     let mut width = rest - (scaled(middle - below) + 1);
     let mut distance = rest - scaled(middle);
 
-    // Take digits of the upper bound until they are within the interval. The latest digit counts
-    // multiples of `place`.
-    let whole_digits = (rest >> fraction_bits).ilog10() + 1;
-    let mut scale = whole_digits as i32 - (FIRST_POWER + POWER_STEP * index as i32);
-    let mut place = 10u64.pow(whole_digits);
-    let mut digits = 0;
-    loop {
-        let is_fraction = place == 1;
-        let digit = if is_fraction {
+    // Take as few digits of the upper bound as are within the interval. The last digit counts
+    // multiples of `unit`.
+    let mut scale = -(FIRST_POWER + POWER_STEP * index as i32);
+    let mut unit = 1 << fraction_bits;
+    let mut digits = rest >> fraction_bits;
+    rest &= unit - 1;
+    if rest <= width {
+        while digits >= 10 && rest + digits % 10 * unit <= width {
+            (rest, unit) = (rest + digits % 10 * unit, 10 * unit);
+            (digits, scale) = (digits / 10, scale + 1);
+        }
+    } else {
+        while rest >= width {
             (rest, width, distance) = (10 * rest, 10 * width, 10 * distance);
-            rest >> fraction_bits
-        } else {
-            place /= 10;
-            u64::from((rest >> fraction_bits) as u32 / place as u32)
-        };
-        rest -= (digit * place) << fraction_bits;
-        (digits, scale) = (10 * digits + digit, scale - 1);
-        if rest < width || (rest == width && !is_fraction) {
-            break;
+            (digits, scale) = (10 * digits + (rest >> fraction_bits), scale - 1);
+            rest &= unit - 1;
         }
     }
 
     // Then move the last digit towards the number.
-    let unit = place << fraction_bits;
     while rest < distance && unit <= width - rest && unit < 2 * (distance - rest) {
         (digits, rest) = (digits - 1, rest + unit);
     }
