@@ -29,6 +29,8 @@ const AHEAD_TIME_MAX: Duration = Duration::from_millis(1);
 /// How long to spin after an outcome. Unless the next request follows at once, the batch is being
 /// replicated, and that may need this core.
 const IDLE_POLL_TIME: Duration = Duration::from_micros(10);
+/// With fewer frames of scripts left, another wake-up of the replica costs more than it overlaps.
+const WAKE_FRAMES_MIN: usize = 192;
 const CANCELLED: &str = "cancelled";
 
 /// The worker's end of the mailbox.
@@ -177,7 +179,7 @@ fn run_scripts(machine: &Machine, link: &RefCell<Link>, request: Args<'_>) -> io
         |frame: &[u8], index: usize| u64::from_le_bytes(frame.as_chunks().0[index]) as usize;
     let working_bytes = number(request.at(0), 0);
     let mut rest = request.from(1);
-    let mut wake_at = Some(rest.len() / 2);
+    let mut wake_at = rest.len() / 2;
     let mut reply = BytesMut::new();
     let mut post_until = Instant::now() + AHEAD_TIME_MAX;
     loop {
@@ -200,8 +202,11 @@ fn run_scripts(machine: &Machine, link: &RefCell<Link>, request: Args<'_>) -> io
             }
         };
         match next {
-            // Let the replica work on the first half while we run the second.
-            None if wake_at.take_if(|at| rest.len() <= *at).is_some() => link.mailbox.wake(),
+            // Let the replica work on these outcomes while we run the rest.
+            None if rest.len() <= wake_at => {
+                link.mailbox.wake();
+                wake_at = if rest.len() > WAKE_FRAMES_MIN { rest.len() / 3 } else { 0 };
+            }
             None => {}
             Some(NEXT) => post_until = Instant::now() + AHEAD_TIME_MAX,
             Some(other) => return Ok(other),
