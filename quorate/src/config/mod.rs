@@ -226,6 +226,8 @@ impl Config {
     ///
     /// # Errors
     /// If there is no such key, or the value is invalid. The configuration is then unchanged.
+    // Inlined, so that programs that don't call it don't spend seconds compiling it.
+    #[inline]
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), ConfigError> {
         let Some((section, name)) = key.split_once('.').filter(|(it, _)| *it != "member") else {
             bail!("`{key}` is not a key of the form SECTION.KEY, such as `timers.heartbeat`");
