@@ -1,8 +1,8 @@
 //! Keeps mimalloc's slow paths off latency-sensitive threads.
 //!
-//! With default settings, two things stall whichever thread happens to allocate: the first touch of
-//! a transparent huge page (up to 7 ms in a virtual machine), and the purge that returns freed
-//! memory to the kernel (up to 4 ms).
+//! With default settings, two things stall whichever thread happens to allocate, for milliseconds:
+//! the first touch of a transparent huge page, and the purge that returns freed memory to the
+//! kernel.
 
 use libmimalloc_sys::{mi_collect, mi_option_purge_delay, mi_option_set_default};
 use std::ffi::c_long;

@@ -1,8 +1,7 @@
 //! Background maintenance, which prepares the next segment and removes trimmed ones.
 //!
-//! Both jobs are slow, because the kernel handles a file's pages one by one. For 64 MiB on tmpfs we
-//! have measured up to 670 ms to allocate them, and 130 ms to free them. If the log's thread did
-//! this work, it could not write any records in the meantime.
+//! Both jobs are slow, because the kernel handles a file's pages one by one. A segment can take
+//! hundreds of milliseconds, during which the log's thread could not write any records.
 //!
 //! Another thread is not enough, though. Without preemption, the kernel runs nothing else on a CPU
 //! until such a system call returns. So the work is done in small steps, with pauses in between.

@@ -26,8 +26,7 @@ const REPLY_TIME_MAX: Duration = Duration::from_secs(5);
 /// The timeout for a step that normally takes seconds. It allows for a busy host and a debug build.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How much to slow down the timers. In a debug build, sending all shards' heartbeats at the
-/// default rate takes about two cores, and then no shard ever becomes quiescent
-/// (`docs/library/shards.md`).
+/// default rate takes about two cores, and then no shard ever becomes quiescent.
 const SLOWDOWN: u32 = if cfg!(debug_assertions) { 5 } else { 1 };
 
 fn adjust(options: &mut NodeOptions) {

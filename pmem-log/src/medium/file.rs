@@ -83,8 +83,8 @@ impl FileMedium {
 
 impl Medium for FileMedium {
     fn profile(&self) -> Profile {
-        // With zeros written ahead, a `pwrite` of 4 KiB and its `fdatasync` took 106 us, and 160 us
-        // on blocks that were only allocated (ext4, median of 400).
+        // A sync is faster on blocks that were written with zeros ahead of time. On blocks that
+        // were only allocated, it has to update the file's extents too.
         Profile {
             kind: StorageBackend::File,
             alignment: PAGE_BYTES,

@@ -84,9 +84,8 @@ const REFUSED: u8 = 1;
 ///
 /// To take a checkpoint, the replica clones the state between two commands and serializes the clone
 /// on a background thread. Commands are blocked during the clone, which takes longer as the state
-/// grows. We measured 0.12 s for a `BTreeMap` with a million `u64` pairs. For larger states, use
-/// persistent collections such as `rpds::RedBlackTreeMapSync`. Cloning that took 1 µs, at the price
-/// of 6 µs per insertion instead of 0.6 µs.
+/// grows. For a state with hundreds of thousands of entries, use persistent collections such as
+/// `rpds::RedBlackTreeMapSync`, which clone in constant time at the price of slower insertions.
 ///
 /// Writing or restoring a checkpoint needs enough memory for both the state and its encoded form.
 /// The replica test-decodes every new checkpoint, and the checkpoint fails if it cannot be read

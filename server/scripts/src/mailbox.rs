@@ -1,7 +1,7 @@
 //! Passes messages between the replica and its worker through shared memory.
 //!
-//! Every command that a script calls takes one round trip. When we used a socket, those round trips
-//! accounted for most of a script's run time. The two sides strictly alternate, so a single buffer
+//! Every command that a script calls takes one round trip. Over a socket, those round trips would
+//! account for most of a script's run time. The two sides strictly alternate, so a single buffer
 //! serves both directions. A message that doesn't fit is sent in parts, and the receiver asks for
 //! each part in turn.
 //!

@@ -12,10 +12,10 @@
 //!
 //! # Why callers don't read the state themselves
 //!
-//! A leader with a lease could let each caller read the state on its own thread. With 64 clients on
-//! two shared cores, that gave 2.3 million reads per second instead of 210,000 within the leader's
-//! process, but only 73,000 instead of 63,000 over RESP. That gain does not justify a lock around
-//! the state, a second trait, and a second read path that bypasses admission control.
+//! A leader with a lease could let each caller read the state on its own thread. That would be many
+//! times faster within the leader's process, but hardly faster for remote clients. That gain does
+//! not justify a lock around the state, a second trait, and a second read path that bypasses
+//! admission control.
 
 use crate::client::completion::{Completer, Relay};
 use crate::client::outcome::{Failure, Reason};
