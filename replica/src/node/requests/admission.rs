@@ -375,12 +375,15 @@ impl Running<'_> {
         });
 
         // A replica that is catching up cannot store the slot yet, even if it lacks only a few.
-        // Nor can one that has stopped taking records until a slow state machine has applied its
-        // backlog. That is no fault, so the request must keep waiting.
+        // Nor can one that has stopped taking or fetching records until a slow state machine has
+        // applied its backlog. That is no fault, so the request must keep waiting.
+        let awaits_state_machine = |flags: RowFlags| {
+            flags.has(RowFlags::OCCUPIED) && (flags.has(RowFlags::FULL) || !is_unfit(flags))
+        };
         if let Err(ReconfigurationError::NotReady { node }) = tested
             && let Some((row, _)) = self.core.peer_row(node)
             && (row.flags.has(RowFlags::CATCHING_UP)
-                || (row.flags.has(RowFlags::FULL) && row.flags.has(RowFlags::OCCUPIED))
+                || awaits_state_machine(row.flags)
                 || row.commit_slot.next() < self.core.log_first())
         {
             let behind = self.core.commit_slot().0.saturating_sub(row.commit_slot.0);
