@@ -347,7 +347,7 @@ impl Ticket {
 
     /// Returns this caller's replies if the whole batch has its outcome. Until then it takes no
     /// lock, so it is cheap to spin on.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn try_redeem(&mut self) -> Option<Outcome> {
         let outcome = self.completion.outcome.get()?;
         self.completion.relay();
@@ -362,7 +362,7 @@ impl Ticket {
     }
 
     /// Resolves to this caller's replies.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn poll(&mut self, context: &Context<'_>) -> Poll<Outcome> {
         match self.try_redeem() {
             Some(outcome) => Poll::Ready(outcome),

@@ -136,7 +136,7 @@ impl<T> Pending<T> {
     }
 
     /// Polls for the outcome, whichever thread this is.
-    #[inline]
+    #[inline(always)]
     fn poll_outcome(&mut self, context: &mut Context<'_>) -> Poll<Result<T, Failure>> {
         let outcome = match &mut self.outcome {
             PendingState::Known(outcome) => std::mem::replace(outcome, Err(LOST)),
