@@ -42,7 +42,7 @@ pub(super) struct Route {
     /// The leader that we last tried to move to. The backoff only applies to this leader.
     sought: Option<NodeId>,
     /// Whether the next handshake is an attempt to move.
-    is_moving: bool,
+    pub(super) is_moving: bool,
 }
 
 impl Route {
@@ -86,8 +86,12 @@ impl Route {
 
     /// The replica `node` at the current address has accepted the connection.
     pub(super) fn on_connected(&mut self, node: NodeId, leader: Option<NodeId>) {
-        self.nodes[self.address] = Some(node);
+        let is_new = self.nodes[self.address].replace(node).is_none();
         self.leader = leader.or(self.leader);
+        // A wrong guess at the leader's address is no reason to delay the next one.
+        if is_new && self.is_moving && self.prefer == Prefer::Leader && self.leader != Some(node) {
+            self.moved_at = None;
+        }
         (self.failed_greetings, self.strangers, self.is_moving) = (0, 0, false);
         if self.prefer == Prefer::Leader && self.leader == Some(node) {
             self.move_interval = MOVE_INTERVAL;

@@ -37,6 +37,8 @@ const LAST_ATTEMPT: Nanos = Nanos::from_millis(400);
 /// named session can shorten it.
 const CONNECT_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 const CONNECT_TIMEOUT_MIN: Nanos = Nanos::from_millis(50);
+/// A handshake's three round trips, and one to spare.
+const HANDSHAKE_ROUND_TRIPS: u64 = 4;
 
 /// Why the client is closing a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -237,7 +239,14 @@ impl ClientState {
     /// How long to wait for the next handshake.
     #[must_use]
     pub fn connect_timeout(&self) -> Nanos {
-        self.within_ttl(self.connect_timeout).max(CONNECT_TIMEOUT_MIN)
+        let mut timeout = self.connect_timeout;
+        // Requests that the old replica was serving wait during a move. If the new one stays silent
+        // for long enough to be replaced as leader, they are better off elsewhere.
+        if self.route.is_moving && self.latency > Nanos(0) {
+            let handshake = Nanos(self.latency.0.saturating_mul(HANDSHAKE_ROUND_TRIPS));
+            timeout = timeout.min(self.election_timeout.max(handshake));
+        }
+        self.within_ttl(timeout).max(CONNECT_TIMEOUT_MIN)
     }
 
     /// Shortens a `timeout` so that the named sessions can still be renewed through another
@@ -506,7 +515,8 @@ impl ClientState {
         self.named.on_connection_lost(now);
         self.queries.on_connection_lost();
         self.feeds.on_connection_lost();
-        (self.ping, self.leaving, self.is_connected) = (None, None, false);
+        (self.ping, self.leaving) = (None, None);
+        self.is_connected = disconnect == Disconnect::Upgrade;
         (self.waited, self.scouted.0) = (Nanos(0), Nanos(0));
         match disconnect {
             Disconnect::Next(reason) => {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use quorate_consensus::Slot;
 use quorate_consensus::batch::{CONTROL_SESSION, GroupHeader, put_item, take_group};
 use quorate_consensus::session::Ended;
-use quorate_replica::{Consistency, GroupOutcome, Pending};
+use quorate_replica::{ApplicationIdentity, Consistency, GroupOutcome, Pending};
 use std::time::Duration;
 
 const IDLE_MS: u64 = 600_000;
@@ -91,6 +91,22 @@ impl Tested {
 
     fn answer(&mut self, outcome: Outcome) {
         self.answer_to(self.last_id, outcome);
+    }
+
+    /// Completes a handshake with a cluster whose election timeout is 200 ms.
+    fn welcome(&mut self, node: u16, leader: u16) {
+        let members = (1..=3).map(|node| (NodeId(node), String::new())).collect();
+        let welcome = ReplicaMessage::Welcome {
+            version: VERSIONS.newest,
+            node: NodeId(node),
+            leader: Some(NodeId(leader)),
+            command_bytes_max: 1 << 20,
+            election_timeout_us: 200_000,
+            cluster: Cluster { id: 1, configuration: 1, members },
+            application: ApplicationIdentity::of_server(1).encode(),
+            streams: None,
+        };
+        self.state.on_greeting(Ok::<_, &str>(&welcome), self.now).unwrap();
     }
 
     fn lose_connection(&mut self) {
@@ -296,12 +312,45 @@ fn only_requests_need_a_timer() {
 #[test]
 fn busy_client_moves_when_due() {
     let mut tested = Tested::opened();
-    tested.state.on_disconnect(Disconnect::To(0), Nanos(0));
-    tested.state.route.on_connected(NodeId(2), Some(NodeId(1)));
+    for leader in [2, 1] {
+        tested.state.on_disconnect(Disconnect::To(0), Nanos(0));
+        tested.welcome(2, leader);
+    }
     assert_eq!(tested.state.poll_timeout(Nanos(0)), Some(Nanos::from_millis(1_000)));
     let _pending = tested.propose("x", 5_000);
     tested.send();
     assert_eq!(tested.at(1_000).try_send(), Err(Disconnect::To(1)));
+}
+
+#[test]
+fn wrong_guess_at_the_leader_delays_no_move() {
+    let mut tested = Tested::opened();
+    tested.state.on_disconnect(Disconnect::To(0), Nanos(0));
+    tested.welcome(2, 1);
+    assert_eq!(tested.try_send(), Err(Disconnect::To(1)));
+}
+
+#[test]
+fn move_to_a_silent_leader_ends_with_its_election_timeout() {
+    let mut tested = Tested::opened();
+    tested.welcome(2, 2);
+    let _pending = tested.propose("x", 5_000);
+    tested.send();
+    tested.at(1).answer(applied(&["done"]));
+    assert_eq!(tested.state.connect_timeout(), CONNECT_TIMEOUT);
+    tested.state.on_disconnect(Disconnect::To(0), tested.now);
+    assert_eq!(tested.state.connect_timeout(), Nanos::from_millis(200));
+}
+
+#[test]
+fn upgraded_client_asks_who_replaces_a_silent_leader() {
+    let mut tested = Tested::opened();
+    tested.welcome(2, 2);
+    tested.state.on_disconnect(Disconnect::Upgrade, Nanos(0));
+    let _pending = tested.propose("x", 5_000);
+    tested.send();
+    assert_eq!(tested.state.poll_scout(Nanos::from_millis(199)), None);
+    assert_eq!(tested.state.poll_scout(Nanos::from_millis(200)).as_deref(), Some("a"));
 }
 
 /// Without a leader, every replica refuses to open the session.
