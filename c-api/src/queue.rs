@@ -303,6 +303,13 @@ impl Queue {
         self.requests.lock().add(&self.signal, user_data, Request::Reply(pending));
     }
 
+    fn client(&self) -> Option<&quorate::Client> {
+        match &self.default_endpoint {
+            Endpoint::Client(client) => Some(client),
+            Endpoint::Replica(..) => None,
+        }
+    }
+
     /// The timeout from [`quorate_queue_set_timeout`].
     pub(crate) fn timeout(&self) -> Option<Duration> {
         self.requests.lock().timeout
@@ -380,7 +387,12 @@ pub extern "C" fn quorate_queue_fd(
 ) -> Code {
     entry(|| {
         let fd = required(fd, "fd")?.write(-1);
-        *fd = required(queue, "queue")?.signal.descriptor()?;
+        let queue = required(queue, "queue")?;
+        *fd = queue.signal.descriptor()?;
+        // The outstanding requests now rely on the client's thread.
+        if let Some(mut waiter) = queue.client().and_then(quorate::Client::waiter) {
+            waiter.set_asleep(true);
+        }
         Ok(())
     })
 }
@@ -401,10 +413,7 @@ pub unsafe extern "C" fn quorate_poll(
         let queue = required(queue, "queue")?;
         // SAFETY: the caller passes space for `capacity` completions, or NULL.
         let completions = unsafe { poll_buffer(completions, capacity, "completions") }?;
-        let client = match &queue.default_endpoint {
-            Endpoint::Client(client) => Some(client),
-            Endpoint::Replica(..) => None,
-        };
+        let client = queue.client().filter(|_| !queue.signal.has_descriptor());
         *count = queue.signal.wait_for(timeout_ms, client, || Ok(queue.poll(completions)))?;
         Ok(())
     })

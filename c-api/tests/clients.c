@@ -2,6 +2,7 @@
 
 #define _GNU_SOURCE
 #include <poll.h>
+#include <pthread.h>
 
 #include "common.h"
 
@@ -312,6 +313,21 @@ static void a_caller_can_change_how_it_waits(void) {
     quorate_queue_free(queue);
 }
 
+static void *propose_on_this_thread(void *queue) {
+    propose_one_by_one(queue);
+    return NULL;
+}
+
+static void a_caller_needs_no_deep_stack(quorate_queue *queue) {
+    pthread_attr_t attributes;
+    pthread_t thread;
+    REQUIRE(!pthread_attr_init(&attributes) && !pthread_attr_setstacksize(&attributes, 32 << 10));
+    // This thread leaves the connection lent.
+    propose_one_by_one(queue);
+    REQUIRE(!pthread_create(&thread, &attributes, propose_on_this_thread, queue));
+    REQUIRE(!pthread_join(thread, NULL) && !pthread_attr_destroy(&attributes));
+}
+
 static void freeing_a_client_loses_no_command(void) {
     uint64_t before = count_of(AWAIT(local, quorate_query, "", 0, 0));
     quorate_queue *queue = connect_with(with_secret(SECRET));
@@ -402,6 +418,7 @@ int main(void) {
     a_feed_resumes_from_text(local), a_feed_resumes_from_text(remote);
     a_trimmed_feed_says_where_to_resume(local), a_trimmed_feed_says_where_to_resume(remote);
     a_caller_can_change_how_it_waits();
+    a_caller_needs_no_deep_stack(remote);
     freeing_a_client_loses_no_command();
     a_client_upgrades_to_shared_memory();
     quorate_queue_free(remote);

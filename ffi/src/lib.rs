@@ -2,7 +2,9 @@
 //!
 //! * [`cache`] has stores that bypass the CPU cache. Persistent memory needs them, and the standard
 //!   library has no intrinsics for them.
-//! * [`socket`] reads and sets the socket options that bound kernel memory.
+//! * [`socket`] reads and sets the socket options that bound kernel memory, and reads without
+//!   zeroing the buffer.
+//! * [`stack`] measures the calling thread's free stack.
 //! * [`thread`] starts threads and processes with a well-defined stack size, signal mask and CPU
 //!   affinity.
 //! * `uring` (x86-64 and AArch64) writes to a file without blocking.
@@ -33,6 +35,7 @@ pub mod provider;
 #[cfg(feature = "shm")]
 pub mod shm;
 pub mod socket;
+pub mod stack;
 #[cfg(feature = "rdma")]
 mod sys;
 pub mod thread;

@@ -19,6 +19,8 @@ const UNSENT_MAX: u32 = 256;
 /// A caller that leaves requests unsent for longer has other work, which their round trip should
 /// overlap with.
 const UNSENT_TIME_MAX: Duration = Duration::from_micros(250);
+/// The tasks need a deep stack, which a C program's thread or coroutine may not have.
+const STACK_BYTES_MIN: usize = 512 << 10;
 /// A round trip over TCP takes several times as long as one over RDMA.
 const TCP_SPIN_FACTOR: u32 = 4;
 
@@ -72,7 +74,9 @@ impl CallerBorrower {
 
     fn send(&self) {
         self.take_unsent();
-        if std::process::id() == self.process {
+        if !has_deep_stack() {
+            self.hand_back();
+        } else if std::process::id() == self.process {
             self.tasks.try_run_tasks();
         }
     }
@@ -122,10 +126,14 @@ impl CallerBorrower {
     }
 }
 
+fn has_deep_stack() -> bool {
+    quorate_ffi::stack::free_bytes() >= STACK_BYTES_MIN
+}
+
 impl WaitingWork for CallerBorrower {
     fn work_until(&self, is_done: &mut dyn FnMut() -> bool, pause: fn()) -> bool {
         self.take_unsent();
-        if self.sleepers.load(SeqCst) > 0 {
+        if self.sleepers.load(SeqCst) > 0 || !has_deep_stack() {
             self.lone_waits.store(0, SeqCst);
             return false;
         }
