@@ -18,15 +18,18 @@ pub fn free_bytes() -> usize {
 
 fn addresses() -> Range<usize> {
     let mut attributes = MaybeUninit::uninit();
-    let (mut start, mut bytes) = (std::ptr::null_mut(), 0);
-    // SAFETY: the attributes must be initialized before they are read or destroyed, which a
-    // successful `pthread_getattr_np` does. All pointers are to our own locals.
-    unsafe {
-        if libc::pthread_getattr_np(libc::pthread_self(), attributes.as_mut_ptr()) == 0 {
-            libc::pthread_attr_getstack(attributes.as_ptr(), &raw mut start, &raw mut bytes);
-            libc::pthread_attr_destroy(attributes.as_mut_ptr());
-        }
+    // SAFETY: `pthread_self` has no requirements.
+    let thread = unsafe { libc::pthread_self() };
+    // SAFETY: the thread must be running, and the pointer valid for a write. Both are our own.
+    if unsafe { libc::pthread_getattr_np(thread, attributes.as_mut_ptr()) } != 0 {
+        return 0..0;
     }
+
+    let (mut start, mut bytes) = (std::ptr::null_mut(), 0);
+    // SAFETY: the attributes must be initialized, which the call above has done.
+    unsafe { libc::pthread_attr_getstack(attributes.as_ptr(), &raw mut start, &raw mut bytes) };
+    // SAFETY: as above, and they are not used again.
+    unsafe { libc::pthread_attr_destroy(attributes.as_mut_ptr()) };
     start.addr()..start.addr() + bytes
 }
 
