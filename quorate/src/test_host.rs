@@ -42,6 +42,7 @@ impl TimeoutFactor {
 
     /// What is added to a session's time to live, which has no default to multiply. On a slow host,
     /// reconnecting takes longer than a short one.
+    #[cfg(any(feature = "client", test))]
     pub(crate) fn extra_ttl(self) -> Duration {
         Duration::from_secs((self.0 - 1).into())
     }
