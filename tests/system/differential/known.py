@@ -9,6 +9,11 @@ import collections
 Known = collections.namedtuple("Known", "cases outcome reason")
 
 KNOWN = [
+    Known(r"pause/leader/(phpredis|predis|redigo)",
+          r"^{'lost': 0, 'duplicated': 0, 'errors': '(socket error on read socket|EOF"
+          r"|Error while reading line from the server[^;]*)'}$",
+          "The cluster went on, so the old leader closes the connection instead of executing a "
+          "write that may be outdated. The other clients reconnect by themselves."),
     Known(r"sentinel/.*/client-port/predis", r"NOAUTH",
           "Predis 1.1 cannot log in to a Sentinel, so it needs the Sentinel port."),
     Known(r"sentinel/(electing|partitioned|removed)/.*/address", r"-IDONTKNOW",
