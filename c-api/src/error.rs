@@ -102,40 +102,40 @@ impl From<io::Error> for Error {
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
         use Reason::*;
-        let code =
-            match &failure {
-                Failure::Unknown(_) => Code::QUORATE_OUTCOME_UNKNOWN,
-                Failure::Rejected(reason) => match reason {
-                    Busy => Code::QUORATE_BUSY,
-                    TooLarge { .. } | ReplyDropped => Code::QUORATE_TOO_LARGE,
-                    NoCluster | NotInitialized(_) => Code::QUORATE_NO_CLUSTER,
-                    LeadershipEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
-                    QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
-                    LogFailed | NotDurable | Retired | StateMachineFailed | Diverged
-                    | Unhealthy(_) => Code::QUORATE_REPLICA_FAILED,
-                    NotDiverged | InvalidAddress(_) | InvalidSession(_) | Privileged
-                    | Undecodable => Code::QUORATE_INVALID,
-                    Stopped => Code::QUORATE_STOPPED,
-                    Members(_)
-                    | NotMember(_)
-                    | AlreadyVoter(_)
-                    | VoterAbsent(_)
-                    | AddressTaken { .. } => Code::QUORATE_MEMBERSHIP,
-                    NotUpgraded { .. }
-                    | VersionsUnknown(_)
-                    | NewerVersionActive(_)
-                    | UnsupportedVersion(_)
-                    | ProtocolTooOld => Code::QUORATE_VERSION,
-                    SessionEnded(_) => Code::QUORATE_SESSION_ENDED,
-                    EventsTrimmed { .. } => Code::QUORATE_EVENTS_TRIMMED,
-                    EventsUndone { .. } => Code::QUORATE_EVENTS_UNDONE,
-                    ForeignPosition => Code::QUORATE_FOREIGN_POSITION,
-                    WrongCluster { .. } => Code::QUORATE_WRONG_CLUSTER,
-                    QuorumAtRisk { .. } => Code::QUORATE_QUORUM_AT_RISK,
-                    LogFull(_) | CheckpointFailed(_) | CheckpointUnreadable(_) => Code::QUORATE_IO,
-                    _ => Code::QUORATE_UNAVAILABLE,
-                },
-            };
+        let code = match &failure {
+            Failure::Unknown(_) => Code::QUORATE_OUTCOME_UNKNOWN,
+            Failure::Rejected(reason) => match reason {
+                Busy => Code::QUORATE_BUSY,
+                TooLarge { .. } | ReplyDropped => Code::QUORATE_TOO_LARGE,
+                NoCluster | NotInitialized(_) => Code::QUORATE_NO_CLUSTER,
+                LeadershipEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
+                QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
+                LogFailed | NotDurable | Retired | StateMachineFailed | Diverged
+                | ReplayDiffers(_) | Unhealthy(_) => Code::QUORATE_REPLICA_FAILED,
+                NotDiverged | InvalidAddress(_) | InvalidSession(_) | Privileged | Undecodable => {
+                    Code::QUORATE_INVALID
+                }
+                Stopped => Code::QUORATE_STOPPED,
+                Members(_)
+                | NotMember(_)
+                | AlreadyVoter(_)
+                | VoterAbsent(_)
+                | AddressTaken { .. } => Code::QUORATE_MEMBERSHIP,
+                NotUpgraded { .. }
+                | VersionsUnknown(_)
+                | NewerVersionActive(_)
+                | UnsupportedVersion(_)
+                | ProtocolTooOld => Code::QUORATE_VERSION,
+                SessionEnded(_) => Code::QUORATE_SESSION_ENDED,
+                EventsTrimmed { .. } => Code::QUORATE_EVENTS_TRIMMED,
+                EventsUndone { .. } => Code::QUORATE_EVENTS_UNDONE,
+                ForeignPosition => Code::QUORATE_FOREIGN_POSITION,
+                WrongCluster { .. } => Code::QUORATE_WRONG_CLUSTER,
+                QuorumAtRisk { .. } => Code::QUORATE_QUORUM_AT_RISK,
+                LogFull(_) | CheckpointFailed(_) | CheckpointUnreadable(_) => Code::QUORATE_IO,
+                _ => Code::QUORATE_UNAVAILABLE,
+            },
+        };
         Self::new(code, failure.to_string())
     }
 }

@@ -44,8 +44,10 @@ fn until_stopped(replica: &Replica) -> String {
         // A stale query may still see the state before the replay.
         assert!(query.wait().ok().is_none_or(|sum| sum[0] == 0));
     }
-    handle.query(b"", Consistency::Stale).wait().unwrap_err();
-    handle.checkpoint().wait().unwrap_err();
+    // A program that never waits for `ready` learns the cause from its requests.
+    assert_eq!(handle.query(b"", Consistency::Stale).wait().unwrap_err(), failure);
+    assert_eq!(handle.propose(b"a").wait().unwrap_err(), failure);
+    assert_eq!(handle.checkpoint().wait().unwrap_err(), failure);
     assert_eq!(replica.status().checkpoints.newest_slot.0, 0);
 
     let Some(Problem::ReplayDiffers { file, .. }) = &replica.status().problem else { panic!() };

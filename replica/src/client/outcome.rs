@@ -83,7 +83,7 @@ pub enum Reason {
     /// The replica did not join a cluster before the request timed out.
     #[error(
         "this replica has not joined a cluster yet; try another replica, or check this one's \
-         status to see what it is waiting for"
+         status to see what it is waiting for. A new cluster needs one `init`"
     )]
     NoCluster,
     /// [`crate::Handle::init`] timed out. The string says what it was waiting for.
@@ -92,7 +92,7 @@ pub enum Reason {
     /// No leader was known before the request timed out.
     #[error(
         "no leader is known to this replica; check that a majority of the voters are running, \
-         connected to it and able to vote"
+         connected to it and able to vote. They only connect if they have the same secret"
     )]
     NoLeader,
     /// This replica knows a leader, but cannot commit writes. See [`crate::Availability`].
@@ -178,8 +178,8 @@ pub enum Reason {
         "this replica's state machine failed; try another replica, and check this one's status"
     )]
     StateMachineFailed,
-    /// From [`crate::Handle::ready`]: replaying the log gave other replies than before the restart.
-    /// The text says what to do.
+    /// Replaying the log gave other replies or events than before the restart. The text says what
+    /// to do.
     #[error("{0}")]
     ReplayDiffers(String),
     /// The query panicked or returned this error. Nothing else is affected, and a remote client

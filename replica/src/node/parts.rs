@@ -76,10 +76,7 @@ impl Parts {
     /// Drops the state machine, and fails all requests that need it. The replica keeps voting.
     pub(crate) fn fail_application(&mut self, problem: Problem) {
         tracing::error!("{problem}");
-        let reason = match problem {
-            Problem::UnsupportedVersion(unsupported) => Reason::UnsupportedVersion(unsupported),
-            _ => Reason::StateMachineFailed,
-        };
+        let reason = wrong_release(&problem).unwrap_or(Reason::StateMachineFailed);
         self.application.fail(problem);
         self.clients.fail_all(&reason);
         self.checkpoints.fail_requests(reason);
@@ -107,5 +104,15 @@ impl Running<'_> {
         let app_tag = env.shared.app_tag.load(Ordering::Relaxed) & APPLICATION_BITS;
         self.core.set_app_tag(app_tag | metrics.vitals.tag);
         self.report_first_round();
+    }
+}
+
+/// The reason to give callers if `problem` means that another release of the program has to run.
+#[cold]
+pub(crate) fn wrong_release(problem: &Problem) -> Option<Reason> {
+    match problem {
+        Problem::UnsupportedVersion(unsupported) => Some(Reason::UnsupportedVersion(*unsupported)),
+        Problem::ReplayDiffers { .. } => Some(Reason::ReplayDiffers(problem.to_string())),
+        _ => None,
     }
 }

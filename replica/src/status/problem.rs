@@ -112,12 +112,13 @@ pub enum Problem {
     )]
     StateMachineFailed { cause: String },
     #[error(
-        "replaying the log up to slot {slot} gave other replies than before the restart, so this \
-         replica has stopped executing commands. Its data is intact: start the release that \
-         last executed commands here. To change what a command does or replies, raise the \
-         application version, and keep the old behaviour while the context has an older one. If the \
-         program has not changed, its state machine is not deterministic. To accept the new results \
-         instead, stop all replicas, and delete {file} and the same file of each other replica"
+        "replaying the log up to slot {slot} gave other replies or events than before the restart, \
+         so this replica has stopped executing commands. Its data is intact: start the release \
+         that last executed commands here. To change what a command does, replies or emits, raise \
+         the application version, and keep the old behaviour while the context has an older one. \
+         If the program has not changed, its state machine is not deterministic. To accept the new \
+         results instead, stop all replicas, and delete {file} and the same file of each other \
+         replica"
     )]
     ReplayDiffers { slot: Slot, file: String },
     #[error(

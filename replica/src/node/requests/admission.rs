@@ -9,13 +9,13 @@ use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::{Body, Queries, Request, Terms};
 use crate::client::view::Reader;
-use crate::node::parts::{Parts, Running};
+use crate::node::parts::{Parts, Running, wrong_release};
 use crate::node::requests::command_limit::LimitRequest;
 use crate::node::requests::inbox::Conditions;
 use crate::node::requests::members::{Barrier, DiskTest, MembersRequest, next_step, readmitted};
 use crate::node::requests::reads::Read;
 use crate::node::status::vitals::is_unfit;
-use crate::status::{Availability, Problem};
+use crate::status::Availability;
 use quorate_consensus::{
     Address, Change, Configuration, Member, MemberChange, Message, NodeId, ReconfigurationError,
     RowFlags, Slot, TransferError,
@@ -26,8 +26,8 @@ impl Parts {
     /// Why this replica cannot execute commands or queries, or `None` if it can.
     #[inline]
     pub(crate) fn failure(&self) -> Option<Reason> {
-        if let Some(Problem::UnsupportedVersion(unsupported)) = self.application.failure() {
-            Some(Reason::UnsupportedVersion(*unsupported))
+        if let Some(reason) = self.application.failure().and_then(wrong_release) {
+            Some(reason)
         } else if self.log.has_failed() {
             Some(self.retirement.problem().map_or(Reason::LogFailed, |_| Reason::Retired))
         } else if self.application.has_failed() {

@@ -136,9 +136,6 @@ impl Running<'_> {
     /// Why this replica will not serve until an operator intervenes.
     fn permanent_failure(&self) -> Option<Reason> {
         let has_peers = self.core.peer_nodes().next().is_some();
-        if let Some(problem @ Problem::ReplayDiffers { .. }) = self.parts.application.failure() {
-            return Some(Reason::ReplayDiffers(problem.to_string()));
-        }
         match self.parts.failure() {
             // Rule V5: a peer may send a newer state.
             Some(_) if self.parts.application.is_too_old() && has_peers => None,
