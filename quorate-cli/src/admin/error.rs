@@ -113,7 +113,8 @@ fn explain_reply(reply: &str) -> String {
         Some(error) => format!("the server replied: {error}"),
         None => format!(
             "unexpected reply ({reply}): check that this is a replica's address, and that the \
-             replica runs the same release as this command"
+             replica runs the same release as this command. If it uses TLS, pass its file with \
+             --config"
         ),
     }
 }

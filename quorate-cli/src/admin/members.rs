@@ -191,7 +191,7 @@ fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
     if peer.supported_protocol < leader.protocol {
         bail!(
             "replica {node} only supports protocol versions up to {}, but the cluster uses \
-             version {}: upgrade that replica first",
+             version {}: upgrade that replica first, or remove its `protocol_max`",
             peer.supported_protocol,
             leader.protocol
         );

@@ -67,7 +67,8 @@ impl Selection {
     /// Advice to append to an error if none of the replicas answers.
     pub(crate) fn start_advice(&self) -> String {
         format!(
-            ". If the cluster is not running, start it with `quorate cluster --dir {}`",
+            ". If the cluster is not running, start it with `quorate cluster --dir {}`. If you meant \
+             another cluster, pass its file with --config",
             quoted(&self.directory)
         )
     }
