@@ -1,8 +1,7 @@
 //! The completion queue: a minimal executor for the futures of a replica or a client.
 //!
-//! The library's threads only record which request has finished, and signal the descriptor if the
-//! queue was empty. We don't offer completion callbacks, because they would run application code
-//! under the replica's lock.
+//! The library's threads only record which task to poll, and raise the signal. We don't offer
+//! completion callbacks, because they would run application code under the replica's lock.
 
 use crate::arguments::{output, poll_buffer, required};
 use crate::client::Client;
@@ -89,19 +88,20 @@ pub struct Queue {
     /// Locked before `signal`, and never by the library's threads.
     requests: Mutex<Requests>,
     signal: Arc<Signal>,
-    /// Has the default timeout.
+    /// The endpoint with its default timeout.
     pub(crate) default_endpoint: Endpoint,
 }
 
 struct Requests {
-    /// Has `timeout`.
+    /// The default endpoint, with `timeout` applied.
     endpoint: Endpoint,
     timeout: Option<Duration>,
     /// The requests whose completions have not been polled yet.
     count: usize,
     tasks: Vec<Task>,
     idle_tasks: Vec<usize>,
-    /// The tasks of the two newest batches. Callers often alternate between commands and queries.
+    /// The tasks of the two newest batches of requests that are sent together. We keep two, because
+    /// commands and queries form separate batches, and callers often alternate between them.
     newest_tasks: [usize; 2],
     /// An empty vector to swap with the signal's.
     spare: Vec<usize>,
@@ -155,6 +155,7 @@ impl Task {
             finished.push(oldest);
         }
         // The replica may admit the start of a batch, and reject the rest long before that commits.
+        // So check the newest request too, and if it is done, all the others.
         if self.batch.len() > 1
             && let Some(newest) = self.batch.back_mut().and_then(&mut poll)
         {
@@ -230,8 +231,8 @@ impl Requests {
         self.count += 1;
         let index = match request {
             Request::Reply(pending) => {
-                // A request with a waiter counts as relying on the client's thread, but a poll can
-                // do that thread's work.
+                // Without a descriptor, the caller serves the connection in `quorate_poll`, so this
+                // request must not count as relying on the client's thread.
                 let pending = match signal.has_descriptor() {
                     true => pending.with_slot(),
                     false => pending.with_waiter(None).with_slot(),
@@ -389,7 +390,7 @@ pub extern "C" fn quorate_queue_fd(
         let fd = required(fd, "fd")?.write(-1);
         let queue = required(queue, "queue")?;
         *fd = queue.signal.descriptor()?;
-        // The outstanding requests now rely on the client's thread.
+        // The caller may now sleep in epoll, so the client's thread must serve the connection.
         if let Some(mut waiter) = queue.client().and_then(quorate::Client::waiter) {
             waiter.set_asleep(true);
         }

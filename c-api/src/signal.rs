@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 pub(crate) struct Signal {
     readiness: Mutex<Readiness>,
     raised: Condvar,
-    /// Whether [`Readiness::woken`] has entries, so that submitting a request needs no lock.
+    /// Whether [`Readiness::woken`] has entries, so that `submit` can check without locking.
     has_woken: AtomicBool,
     has_descriptor: AtomicBool,
 }
@@ -50,7 +50,7 @@ impl Signal {
         self.has_woken.load(Ordering::Relaxed)
     }
 
-    /// Whether the owner may wait elsewhere than in [`Signal::wait_for`].
+    /// Whether the owner has asked for the descriptor, and so may sleep in its own event loop.
     #[inline]
     pub(crate) fn has_descriptor(&self) -> bool {
         self.has_descriptor.load(Ordering::Relaxed)
@@ -76,7 +76,8 @@ impl Signal {
         }
     }
 
-    /// Call this only after a poll that has left nothing to collect.
+    /// Call this only after a poll that has left nothing to collect. The signal stays raised if a
+    /// task was woken meanwhile.
     pub(crate) fn lower(&self) {
         let mut readiness = self.readiness.lock();
         if readiness.woken.is_empty()
@@ -87,13 +88,14 @@ impl Signal {
         }
     }
 
-    /// Returns false if the deadline passes first.
+    /// Waits for the signal, and serves the connection of `client` meanwhile if it can. Returns
+    /// false if the deadline passes first.
     fn wait(&self, deadline: Option<Instant>, client: Option<&Client>) -> bool {
         let is_over = || deadline.is_some_and(|at| Instant::now() >= at);
         let mut waiter = client.and_then(Client::waiter);
         match &mut waiter {
             None => {}
-            // A caller that doesn't wait leaves the connection to the client's thread.
+            // The deadline has passed, so let the client's thread serve the connection.
             Some(waiter) if is_over() => waiter.set_asleep(true),
             Some(waiter) => {
                 let mut is_done = || self.readiness.lock().is_raised || is_over();
@@ -109,8 +111,8 @@ impl Signal {
         readiness.is_raised
     }
 
-    /// Calls `poll` until it has found something, or `timeout_ms` has passed. Meanwhile, this
-    /// thread may serve the connection of `client`.
+    /// Calls `poll` until it has found something, or `timeout_ms` has passed. A negative timeout
+    /// never passes. Meanwhile, this thread may serve the connection of `client`.
     pub(crate) fn wait_for(
         &self,
         timeout_ms: c_int,
@@ -122,7 +124,7 @@ impl Signal {
         if count == 0 {
             let timeout = u64::try_from(timeout_ms).ok().map(Duration::from_millis);
             let deadline = timeout.map(|timeout| Instant::now() + timeout);
-            // Even without a timeout, we return nothing only after seeing the signal lowered.
+            // Even with a timeout of 0, we return nothing only after seeing the signal lowered.
             // Otherwise an edge-triggered caller would never get another event.
             while count == 0 && self.wait(deadline, client) {
                 count = poll()?;

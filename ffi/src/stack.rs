@@ -20,7 +20,7 @@ fn addresses() -> Range<usize> {
     let mut attributes = MaybeUninit::uninit();
     // SAFETY: `pthread_self` has no requirements.
     let thread = unsafe { libc::pthread_self() };
-    // SAFETY: the thread must be running, and the pointer valid for a write. Both are our own.
+    // SAFETY: the thread must be alive, and the pointer writable. They are this thread and a local.
     if unsafe { libc::pthread_getattr_np(thread, attributes.as_mut_ptr()) } != 0 {
         return 0..0;
     }
@@ -28,7 +28,7 @@ fn addresses() -> Range<usize> {
     let (mut start, mut bytes) = (std::ptr::null_mut(), 0);
     // SAFETY: the attributes must be initialized, which the call above has done.
     unsafe { libc::pthread_attr_getstack(attributes.as_ptr(), &raw mut start, &raw mut bytes) };
-    // SAFETY: as above, and they are not used again.
+    // SAFETY: the attributes must be initialized, which they are, and not used afterwards.
     unsafe { libc::pthread_attr_destroy(attributes.as_mut_ptr()) };
     start.addr()..start.addr() + bytes
 }
@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn a_new_thread_has_most_of_its_stack() {
-        // The C library may reuse a cached stack of up to four times the size.
+        // The C library may reuse a cached stack of up to four times the size, hence the upper
+        // bound.
         let thread = std::thread::Builder::new().stack_size(128 << 10).spawn(free_bytes).unwrap();
         assert!((64 << 10..512 << 10).contains(&thread.join().unwrap()));
     }
