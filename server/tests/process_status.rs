@@ -30,17 +30,22 @@ fn healthy_cluster_has_one_leader_in_the_table_and_exit_code_zero() {
     assert_eq!(printed.matches(" B  file      tcp\n").count(), 3, "{printed}");
     assert!(printed.contains("any point since the cluster was created"), "{printed}");
     assert!(printed.ends_with("It is safe to stop one replica.\n"), "{printed}");
-    // The leader may write entries of its own: compare while nothing changes.
-    let (converged, reports, code) = cluster.wait("equal reports before and after", || {
+    // A health check may commit an entry of its own, so a report can lie between two known states.
+    let (known, reports, code) = cluster.wait("a report of a known state", || {
         let before = cluster.converged();
         let (reports, code) = json(&cluster);
-        (cluster.converged().applied_slot == before.applied_slot).then_some((before, reports, code))
+        let known = [before, cluster.converged()].map(|it| (it.applied_slot.0, it.digest));
+        let is_known = |slot| reports.iter().any(|report| report["applied_slot"] == slot);
+        known.iter().any(|&(slot, _)| is_known(slot)).then_some((known, reports, code))
     });
     assert_eq!(code, Some(0));
     for report in &reports {
         assert_eq!(report["reachable"], true);
-        assert_eq!(report["applied_slot"], converged.applied_slot.0);
-        assert_eq!(report["digest"], format!("{:016x}", converged.digest));
+        let applied = report["applied_slot"].as_u64().unwrap();
+        assert!((known[0].0..=known[1].0).contains(&applied), "{report}");
+        for (_, digest) in known.iter().filter(|(slot, _)| *slot == applied) {
+            assert_eq!(report["digest"], format!("{digest:016x}"));
+        }
         assert_eq!(report["unhealthy_reason"], "");
         assert_eq!(report["storage_backend"], "file");
         assert_eq!(report["server"]["keys"], 1);
