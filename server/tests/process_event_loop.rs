@@ -43,7 +43,7 @@ fn runtime_wake_ups(process: u32) -> u64 {
 }
 
 #[test]
-#[ignore = "on a busy machine, a timer wakes the runtime during every command"]
+#[ignore = "on a busy machine, the runtime wakes up during most commands"]
 fn store_commands_need_no_second_thread() {
     let mut cluster = Cluster::prepare("event-loop-thread", "memory", |at| at.client.threads = 1);
     cluster.start_all();

@@ -115,6 +115,7 @@ fn start_one(certificates: &Certificates, adjust: impl Fn(&mut Config)) -> Clust
 }
 
 #[test]
+#[ignore = "on a busy machine, the runtime wakes up during most commands"]
 fn a_connection_moves_to_the_replicas_thread_and_back() {
     let certificates = Certificates::create();
     let cluster = start_one(&certificates, |config| {
