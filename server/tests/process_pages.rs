@@ -44,11 +44,11 @@ const SERVICE: &str = "docs/operating/service.md";
 /// The pages whose clients need that cluster.
 const PLAINTEXT: [&str; 1] = ["docs/server/locks.md"];
 
-/// The pages whose Rust code `.ci/tutorial` executes, or a test of the library compares with code
-/// that runs.
-const RUST: [&str; 7] = [
+/// The pages whose Rust code runs as a doctest or in `.ci/tutorial`, or comes from an example.
+const RUST: [&str; 8] = [
     "docs/operating/upgrade.md",
     "docs/library/reads.md",
+    "docs/library/sessions.md",
     "docs/library/etcd.md",
     "docs/start/library.md",
     "docs/library/sqlite.md",
@@ -174,15 +174,31 @@ fn pattern(output: &str) -> String {
     pattern
 }
 
-/// `README.md`, and the pages in the directories of `docs`.
-fn pages() -> Vec<PathBuf> {
+/// The path and steps of each page that this test follows. Panics at a block that nothing checks.
+fn pages() -> Vec<(String, String)> {
     let entries =
         |directory: PathBuf| fs::read_dir(directory).unwrap().map(|it| it.unwrap().path());
     let directories = entries(Path::new(ROOT).join("docs")).filter(|it| it.is_dir());
     let is_page = |file: &PathBuf| file.extension().is_some_and(|it| it == "md");
-    let mut pages: Vec<_> = directories.flat_map(entries).filter(is_page).collect();
-    pages.push(Path::new(ROOT).join("README.md"));
+    let files = directories.flat_map(entries).filter(is_page);
+
+    let mut pages = Vec::new();
+    for file in files.chain([Path::new(ROOT).join("README.md")]) {
+        let name = file.strip_prefix(ROOT).unwrap().display().to_string();
+        if C.contains(&&*name) {
+            continue;
+        }
+        let steps = steps(&blocks(&name, &fs::read_to_string(&file).unwrap()));
+        if !steps.is_empty() && !RUST.contains(&&*name) {
+            pages.push((name, steps));
+        }
+    }
     pages
+}
+
+#[test]
+fn some_test_covers_each_block_of_code() {
+    assert!(pages().iter().any(|(name, _)| name == DEPLOY));
 }
 
 /// Appends the Rust code under `path` to `code`, leaving out tests and joining continued strings.
@@ -237,14 +253,8 @@ fn long_commands_on_the_pages_work() {
     let pages = std::sync::Mutex::new(pages());
     let next_page = || pages.lock().unwrap().pop();
     let follow_pages = || {
-        while let Some(page) = next_page() {
-            let name = page.strip_prefix(ROOT).unwrap().display().to_string();
-            if C.contains(&&*name) {
-                continue;
-            }
-            let text = fs::read_to_string(&page).unwrap();
-            let steps = steps(&blocks(&name, &text));
-            if steps.is_empty() || RUST.contains(&&*name) || !name.contains(&only) {
+        while let Some((name, steps)) = next_page() {
+            if !name.contains(&only) {
                 continue;
             }
             let uses_cluster = steps.contains("10.0.0.") || steps.contains("/quorate/");

@@ -22,6 +22,11 @@ const SEQUENCES: u64 = 3_000;
 const COMMANDS_PER_SEQUENCE: u64 = 12;
 const MARK: &[u8] = b"$9\r\n--marks--\r\n";
 
+/// Redis and Quorate name different limits when an edit would make a string too long.
+const THEIR_STRING_LIMIT: &str = "maximum allowed size (proto-max-bulk-len)";
+const OUR_STRING_LIMIT: &str = "maximum allowed size (an edit can grow a string to 8388608 bytes. \
+                                Split it across several keys)";
+
 pub(super) struct Redis(Child);
 
 impl Drop for Redis {
@@ -402,7 +407,7 @@ async fn long_replies_to_generated_requests_match_redis() {
         let got = ask(&mut ours, &requests).await;
         assert_eq!(
             String::from_utf8_lossy(&got),
-            String::from_utf8_lossy(&expected),
+            String::from_utf8_lossy(&expected).replace(THEIR_STRING_LIMIT, OUR_STRING_LIMIT),
             "ours (left) and Redis' (right) on {commands:?} (sequence {seed})"
         );
 
