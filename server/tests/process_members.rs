@@ -229,8 +229,7 @@ fn long_membership_changes_under_load_lose_and_double_nothing() {
 }
 
 /// The same changes with a constant rate of writes and a large state, which new members receive as
-/// a checkpoint: `QUORATE_RATE=50000 QUORATE_STATE_MB=2048 cargo test --release -p quorate-server
-/// --test integration process_members -- --ignored --nocapture`.
+/// a checkpoint. `docs/reference/benchmarks.md` has the command.
 #[test]
 #[ignore = "a benchmark of several minutes"]
 fn membership_changes_under_a_constant_load() {
