@@ -136,7 +136,7 @@ fn mutated(catalogue: &[Mutation]) -> Result<BTreeMap<&str, String>, Vec<String>
         };
         let active = match file.split('/').collect::<Vec<_>>()[..] {
             ["consensus", ..] => "crate::mutation::active",
-            ["server", "resp", ..] => "quorate::mutation::active",
+            ["server", "resp" | "src", ..] => "quorate::mutation::active",
             _ => "quorate_consensus::mutation::active",
         };
         let mut changes = Vec::new();

@@ -135,7 +135,7 @@ fn copy(mut texts: BTreeMap<&str, String>) -> Result<()> {
     let read = |path: &str| fs::read(root().join(path)).map_err(|error| anyhow!("{path}: {error}"));
     for (library, line) in [
         ("consensus/src/lib.rs", "\npub mod mutation;\n"),
-        // The Redis front end depends on nothing below this crate.
+        // The server and its Redis front end depend on nothing below this crate.
         ("quorate/src/lib.rs", "\npub use quorate_consensus::mutation;\n"),
     ] {
         let text = match texts.remove(library) {
