@@ -28,7 +28,7 @@ pub(crate) use running::{Selection, run};
 /// The directory of the catalogue, one file per subject.
 const DIRECTORY: &str = "tests/mutations";
 
-/// Placeholder in a replacement for the test whether the mutation is active.
+/// Placeholder in `replace` that expands to a run-time check that the mutation is active.
 const PLACEHOLDER: &str = "MUTATED";
 
 #[derive(Deserialize)]
@@ -83,8 +83,7 @@ pub(crate) fn check() -> Result<Report> {
     Ok(report)
 }
 
-/// The rules that mutations break, each with whether a random simulator run must catch one of those
-/// mutations.
+/// Maps each broken rule to whether a simulator must catch at least one mutation that breaks it.
 pub(crate) fn broken_rules() -> Result<BTreeMap<String, bool>> {
     let mut broken = BTreeMap::new();
     for Mutation { rules, found_by, .. } in catalogue()? {

@@ -135,7 +135,7 @@ fn copy(mut texts: BTreeMap<&str, String>) -> Result<()> {
     let read = |path: &str| fs::read(root().join(path)).map_err(|error| anyhow!("{path}: {error}"));
     for (library, line) in [
         ("consensus/src/lib.rs", "\npub mod mutation;\n"),
-        // The server and its Redis front end depend on nothing below this crate.
+        // Re-exported because the server and its Redis front end don't depend on quorate-consensus.
         ("quorate/src/lib.rs", "\npub use quorate_consensus::mutation;\n"),
     ] {
         let text = match texts.remove(library) {
@@ -155,7 +155,7 @@ fn copy(mut texts: BTreeMap<&str, String>) -> Result<()> {
     }
     files.extend(texts.into_iter().map(|(path, text)| (path, text.into_bytes())));
 
-    // A file that was deleted or moved would still be compiled as a test, or clash with a module.
+    // Remove stale files from the copy: cargo could build them as tests or hit a module clash.
     let list = directory.with_file_name("files");
     let paths: Vec<&str> = files.iter().map(|(path, _)| *path).collect();
     let previous = fs::read_to_string(&list).unwrap_or_default();
@@ -266,7 +266,7 @@ impl Suites {
         match suite {
             "sim" => return simulate(program, &options, name, SEED_MAX),
             "redis" => return simulate(program, &options, name, REDIS_SEED_MAX),
-            // Slow tests count too, but very slow ones only if the catalogue names them.
+            // Also run ignored tests, but skip `long_` ones unless the command has `--ignored`.
             "walks" | "rdma" if !options.contains(&"--ignored") => {
                 options.extend(["--include-ignored", "--skip", "long_"]);
             }
@@ -282,7 +282,8 @@ impl Suites {
         }
         drop(passed);
         let timeout = if suite == "conform" { SEARCH_TIMEOUT } else { TIMEOUT };
-        let printed = fails(program, &options, Some(name), timeout)?.context("passes")?;
+        let printed = fails(program, &options, Some(name), timeout)?
+            .context("it still passes with the mutation")?;
         Ok(what_failed(&printed))
     }
 }
