@@ -83,7 +83,7 @@ typedef enum {
     // The queue is full, the replica is overloaded, or a conflicting admin request is still
     // running. Poll for completions, then retry.
     QUORATE_BUSY = 4,
-    // The request exceeds the cluster's size limit, or the answer to a query or an event is too
+    // The request exceeds the cluster's size limit, or an event or a query's answer is too
     // large for a client. See quorate_set_command_bytes_max().
     QUORATE_TOO_LARGE = 5,
     // The request could not be served in time, for example because there is no quorum, or because
@@ -1000,7 +1000,7 @@ uint64_t quorate_session_slot(const quorate_session *session);
 
 // Like quorate_propose(), but the command only takes effect if all of the session's earlier ones
 // have. Any error ends the session, whether this call returns it or the completion has it. The one
-// exception is a command that has taken effect, but whose reply was too large to keep.
+// exception is a command that has taken effect, but whose reply was lost or too large to keep.
 //
 // The command is never refused as busy, even by a full queue. If the session has 32,768 commands
 // or 64 MiB in flight, this call blocks until there is room. To avoid that in an event loop, check

@@ -101,7 +101,7 @@ pub extern "C" fn quorate_session_slot(session: Option<&Session>) -> u64 {
 
 /// Like quorate_propose(), but the command only takes effect if all of the session's earlier ones
 /// have. Any error ends the session, whether this call returns it or the completion has it. The one
-/// exception is a command that has taken effect, but whose reply was too large to keep.
+/// exception is a command that has taken effect, but whose reply was lost or too large to keep.
 ///
 /// The command is never refused as busy, even by a full queue. If the session has 32,768 commands
 /// or 64 MiB in flight, this call blocks until there is room. To avoid that in an event loop, check

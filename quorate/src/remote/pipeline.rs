@@ -94,6 +94,8 @@ pub(super) struct Pipeline {
     /// The highest sequence number that ended with an unknown outcome. Cleared when a later command
     /// is applied.
     unsettled: Option<u64>,
+    /// The number after the newest command that is known to have been applied.
+    applied_below: u64,
     /// Commands below this number are sent one per group, to find out which of them is privileged.
     isolated_below: u64,
     submissions: VecDeque<Submission>,
@@ -118,6 +120,7 @@ impl Pipeline {
             is_gapless,
             next: 1,
             unsettled: None,
+            applied_below: 0,
             isolated_below: 0,
             submissions: VecDeque::new(),
             sent: 0,
@@ -311,6 +314,9 @@ impl Pipeline {
         let applied = numbers.start..numbers.end.min(numbers.start + u64::from(count));
         self.unsettled.take_if(|unsettled| *unsettled < applied.end);
         self.replied_at = now;
+        if !applied.is_empty() {
+            self.applied_below = self.applied_below.max(applied.end);
+        }
 
         let is_before = |it: &Submission| it.first.is_some_and(|first| first < applied.start);
         let index = self.submissions.partition_point(is_before);
@@ -377,10 +383,22 @@ impl Pipeline {
         submission.is_uncertain || self.flights.values().any(|numbers| submission.is_in(numbers))
     }
 
+    /// Removes a submission that will get no reply, and returns it for the caller to fail. If a
+    /// later command of a gapless pipeline was applied, then so was this one, and only its reply is
+    /// missing.
+    fn give_up(&mut self, index: usize) -> Option<Submission> {
+        let submission = self.remove(index);
+        if self.is_gapless && submission.is_in(&(0..self.applied_below)) {
+            submission.batch.fail(Failure::Unknown(Reason::ReplyDropped));
+            return None;
+        }
+        Some(submission)
+    }
+
     /// Fails a submission. It is *rejected* if it cannot have been executed, and *unknown*
     /// otherwise. The next group skips its numbers (rule S4), unless the pipeline is gapless.
     fn fail(&mut self, index: usize, reason: Reason) {
-        let submission = self.remove(index);
+        let Some(submission) = self.give_up(index) else { return };
         let is_unknown = self.may_take_effect(&submission);
         if is_unknown {
             let last =
@@ -399,7 +417,7 @@ impl Pipeline {
     /// unknown only if that submission and all before it may still be applied.
     pub(super) fn fail_from(&mut self, index: usize, mut previous_may_apply: bool, why: Ended) {
         while index < self.submissions.len() {
-            let submission = self.remove(index);
+            let Some(submission) = self.give_up(index) else { continue };
             previous_may_apply &= self.may_take_effect(&submission);
             let failure = if previous_may_apply { Failure::Unknown } else { Failure::Rejected };
             let failure = failure(Reason::SessionEnded(why));

@@ -253,11 +253,12 @@ pub enum Reason {
          newest application version, and remove any `protocol_max`"
     )]
     ProtocolTooOld,
-    /// The request was executed, but its reply is not available. Either the reply is too large for
-    /// a remote client, or the session table had no space to keep it for a retry.
+    /// The request was executed, but its reply is not available. The reply is too large for a
+    /// remote client, the session table had no space to keep it for a retry, or it was lost and a
+    /// later command of the same named session has succeeded.
     #[error(
-        "the reply was too large to keep or send. For a query, ask for less data; retry a command \
-         only if it is safe to execute twice"
+        "the reply was lost, or too large to keep or send. For a query, ask for less data; retry a \
+         command only if it is safe to execute twice"
     )]
     ReplyDropped,
     /// [`crate::StateMachine::checkpoint`] returned `None`.

@@ -418,6 +418,31 @@ fn refused_command_spares_only_earlier_ones() {
     assert_eq!(pendings.map(|it| it.wait().is_ok()), [true, false, false]);
 }
 
+// Rule S20.
+#[test]
+fn later_success_proves_that_a_command_took_effect() {
+    for has_ended in [false, true] {
+        let mut tested = Tested::opened();
+        let session = tested.session();
+        let first = session.with_timeout(Duration::from_millis(20)).propose(b"cancel");
+        tested.send();
+        let unanswered = tested.last_id;
+        let second = session.propose(b"place");
+        tested.send();
+        tested.answer(applied(&["placed"]));
+        if has_ended {
+            tested.answer_to(unanswered, Ok((Slot(9), GroupOutcome::Ended(Ended::Closed))));
+            tested.send();
+        } else {
+            tested.at(20);
+            let _third = session.propose(b"later");
+            assert_eq!(tested.numbers(), (3, 3, 1), "the session goes on");
+        }
+        assert_eq!(second.wait().unwrap(), "placed");
+        assert_eq!(first.wait(), Err(Failure::Unknown(Reason::ReplyDropped)));
+    }
+}
+
 #[test]
 fn waiting_for_room_is_no_timeout() {
     let mut tested = Tested::opened();
