@@ -31,7 +31,7 @@ pub enum Code {
     /// The queue is full, the replica is overloaded, or a conflicting admin request is still
     /// running. Poll for completions, then retry.
     QUORATE_BUSY = 4,
-    /// The request exceeds the cluster's size limit, or the answer to a query or an event is too
+    /// The request exceeds the cluster's size limit, or an event or a query's answer is too
     /// large for a client. See quorate_set_command_bytes_max().
     QUORATE_TOO_LARGE = 5,
     /// The request could not be served in time, for example because there is no quorum, or because
@@ -186,8 +186,8 @@ impl From<StartError> for Error {
     }
 }
 
-// Access the first two only through `try_with`, because C may call us from `atexit` or a static
-// destructor while they are being destroyed.
+// Access `LAST_ERROR` and `CALLBACK_ERROR` only through `try_with`, because C may call us from
+// `atexit` or a static destructor while they are being destroyed.
 thread_local! {
     static LAST_ERROR: RefCell<CString> = RefCell::default();
     static CALLBACK_ERROR: Cell<Option<String>> = const { Cell::new(None) };
@@ -223,7 +223,7 @@ pub(crate) fn entry(body: impl FnOnce() -> Result<()>) -> Code {
     error.code
 }
 
-/// The body of a `free` function.
+/// Drops `value` for an exported `*_free` function, so that no panic unwinds into C.
 pub(crate) fn free<T>(value: T) {
     let _ = catch_unwind(AssertUnwindSafe(|| drop(value)));
 }
@@ -238,7 +238,7 @@ pub(crate) fn reject_in_callback() -> Result<()> {
     Ok(())
 }
 
-/// Calls into C.
+/// Calls into C, and marks this thread for [`reject_in_callback`] meanwhile.
 #[inline]
 pub(crate) fn callback<R>(call: impl FnOnce() -> R) -> R {
     callback_with(Access::NoEffects, call)

@@ -96,8 +96,8 @@ impl Running<'_> {
         self.core.on_log_failure();
     }
 
-    /// Tells the core whether the state machine is healthy enough for this replica to lead, and
-    /// which tag to send to the peers.
+    /// Tells the core whether the state machine is healthy enough for this replica to lead, which
+    /// tag to send to the peers, and where its rounds begin.
     pub(crate) fn report_application(&mut self) {
         let Parts { application, env, divergence, log, metrics, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
@@ -107,7 +107,7 @@ impl Running<'_> {
     }
 }
 
-/// The reason to give callers if `problem` means that another release of the program has to run.
+/// The reason to give callers if only a different release of the program can fix `problem`.
 #[cold]
 pub(crate) fn wrong_release(problem: &Problem) -> Option<Reason> {
     match problem {
