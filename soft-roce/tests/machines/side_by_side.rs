@@ -31,10 +31,19 @@ fn turns() -> usize {
 
 pub(crate) fn run(lab: &Lab) -> Result<()> {
     compare(lab, ["tcp", "rdma"], |lab, transport, test| {
+        let mut directories = Vec::new();
         Cluster::with(lab, transport, "file", |cluster| {
+            directories.extend((1..=crate::REPLICAS).map(|number| cluster.directory(number)));
             cluster.wait_for_transports(if transport == "tcp" { (0, 6) } else { (6, 0) });
             test(cluster)
-        })
+        })?;
+
+        // The logs of a few rounds would fill the guests' disks.
+        let remove = Program::new("rm").args(["-rf"]).args(&directories);
+        for host in lab.hosts() {
+            host.run(&remove, STEP_TIMEOUT)?.success()?;
+        }
+        Ok(())
     })
 }
 
