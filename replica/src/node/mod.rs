@@ -46,7 +46,6 @@ use crate::links::Scope;
 use crate::options::NodeOptions;
 use crate::state::state_machine::AnyStateMachine;
 use crate::status::stages::Stage;
-use application::Frozen;
 use fast_path::Path;
 use parts::{Parts, Running};
 use quorate_consensus::{BootstrapRecord, Message, Nanos, NodeId, Paxos};
@@ -343,12 +342,7 @@ impl Node {
     /// If the task is not from this replica.
     pub fn complete(&mut self, task: Task) {
         self.parts.application.on_front_end_return();
-        let mut running = self.running().expect("only a running replica has tasks");
-        match running.complete(task) {
-            Some(Frozen::View(view)) => running.on_view(view),
-            Some(Frozen::Snapshot(snapshot)) => running.on_snapshot(snapshot),
-            None => {}
-        }
+        self.running().expect("only a running replica has tasks").complete(task);
     }
 
     /// Returns true if the caller should skip [`Node::end_turn`] and run the front end at once,

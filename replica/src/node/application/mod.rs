@@ -12,5 +12,4 @@ mod task;
 mod tests;
 
 pub(super) use state::{Application, LONG_TASK};
-pub(super) use task::Frozen;
 pub use task::Task;

@@ -155,9 +155,8 @@ impl Running<'_> {
         Some(Work::Commit { position: Some(Box::new(position)), bytes: 0 })
     }
 
-    /// Takes the state machine back after [`Task::run`], and replies to clients. Returns the result
-    /// of a task that took a view or a snapshot.
-    pub(crate) fn complete(&mut self, task: Task) -> Option<Frozen> {
+    /// Takes the state machine back after [`Task::run`], and replies to clients.
+    pub(crate) fn complete(&mut self, task: Task) {
         let Parts {
             application,
             batcher,
@@ -182,23 +181,20 @@ impl Running<'_> {
             Ok(finished) => finished,
             Err(problem) => {
                 self.parts.fail_application(problem);
-                self.report_application();
-                return None;
+                return self.report_application();
             }
         };
 
-        let mut frozen = None;
         match work {
-            Work::Freeze(taken) => {
-                if let Frozen::View(_) = taken {
-                    let backlog_bytes =
-                        log.get().bytes_between(self.core.applied_slot(), self.core.last_slot());
-                    checkpoints.on_view_returned(backlog_bytes);
-                    let blocked = env.now().since(started_at);
-                    checkpoints.comparisons.on_view_returned(blocked, self.core.commit_slot());
-                }
-                frozen = Some(taken);
+            Work::Freeze(Frozen::View(view)) => {
+                let backlog_bytes =
+                    log.get().bytes_between(self.core.applied_slot(), self.core.last_slot());
+                checkpoints.on_view_returned(backlog_bytes);
+                let blocked = env.now().since(started_at);
+                checkpoints.comparisons.on_view_returned(blocked, self.core.commit_slot());
+                self.on_view(view);
             }
+            Work::Freeze(Frozen::Snapshot(snapshot)) => self.on_snapshot(snapshot),
             Work::Commit { bytes, .. } => {
                 if let Some(storage) = checkpoints.storage_mut() {
                     storage.on_committed(self.core.applied_slot(), bytes);
@@ -223,8 +219,8 @@ impl Running<'_> {
         if self.parts.monitor.is_outdated_by(self.parts.clients.sessions.local.answered_at()) {
             self.parts.check_requests(Some(self.core));
         }
+        // This comes last, so that a waiting restore finds the task's snapshot and closes it (K13).
         self.parts.checkpoints.on_task_finished(&mut self.parts.application);
-        frozen
     }
 
     /// Publishes the results of the task that has applied `slot`.

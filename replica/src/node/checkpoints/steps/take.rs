@@ -238,7 +238,7 @@ impl Running<'_> {
     /// Handles the result of a task that asked the state machine for a view at the applied slot.
     pub(crate) fn on_view(&mut self, view: Result<Option<CheckpointView>, Fault>) {
         let Parts { checkpoints, divergence, env, .. } = self.parts;
-        if divergence.agreement == Agreement::Rebuilding {
+        if divergence.agreement == Agreement::Rebuilding || checkpoints.will_restore() {
             checkpoints.cancel_view();
         }
         match view {
