@@ -73,7 +73,14 @@ impl World {
         if is_due {
             remote.holder.next_at = self.now + remote.random.exponential(shape.think_mean);
         }
+        // A slow answer to the opening also counts, because the client cannot renew until then.
+        let patience = shape.ttl_ms * MS / 8;
+        if remote.holder.waits_since.is_some_and(|since| self.now - since > patience) {
+            remote.holder.let_down_at = Some(self.now);
+        }
+
         let mut dies = false;
+
         remote.holder.phase = match std::mem::take(&mut remote.holder.phase) {
             Phase::Idle if is_due && !self.clients.is_stopped && !shape.names.is_empty() => {
                 let index = remote.random.below(shape.names.len() as u64) as usize;
@@ -185,11 +192,9 @@ impl World {
         }
     }
 
-    fn check_not_expired(&mut self, remote: &mut Remote, held: &mut Held, shape: &NamedShape) {
-        let (holder, ttl) = (&mut remote.holder, shape.ttl_ms * MS);
-        if holder.waits_since.is_some_and(|since| self.now - since > ttl / 8) {
-            holder.let_down_at = Some(self.now);
-        }
+    fn check_not_expired(&mut self, remote: &Remote, held: &mut Held, shape: &NamedShape) {
+        let (holder, ttl) = (&remote.holder, shape.ttl_ms * MS);
+
         if !remote.is_steady || held.is_over {
             return;
         }
