@@ -33,6 +33,9 @@ class Process:
             setattr(self, line.kind, line.words)
         elif line.kind == "disk":
             s, b, v = self.recording.entry(line.words[0])
+            # A start that fails has listed the disk too. The next attempt lists it again.
+            if s <= next(reversed(self.disk), 0):
+                self.disk.clear()
             self.disk[s] = b, v
         elif line.kind == "promise":
             self.records.append((0, self.recording.ballots[line.words[0]]))
@@ -68,6 +71,8 @@ def processes(recording):
             own.append(Process(recording))
         own[-1].note(line)
     for own in found.values():
+        if not own[-1].start:
+            own.pop()
         for process, successor in zip(own, own[1:]):
             process.find_survivors(successor)
     return found
