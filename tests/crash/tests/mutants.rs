@@ -103,7 +103,7 @@ fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     {
         let (events, _) = workload(&subject, operations, 7).unwrap();
         let budget = Budget {
-            exhaustive: 64,
+            exhaustive: 256,
             samples: 24,
             nest_every,
             process_crash_every: 32,

@@ -414,9 +414,7 @@ impl Work<'_> {
     fn bootstrap(&mut self) -> Result<(), String> {
         let record = match self.run.model.bootstrap_record() {
             Some(record) => record.clone(),
-            // On a disk, only this write can tear the superblock. With three sectors per copy, it
-            // has 64 images, so the explorer tries them all instead of sampling.
-            None => Bytes::from(vec![0x5a; 900 + self.random.below(450) as usize]),
+            None => Bytes::from(vec![0x5a; 900 + self.random.below(900) as usize]),
         };
         self.done.bootstraps += 1;
         self.run.bootstrap(record)
