@@ -5,7 +5,7 @@ use quorate_consensus::{Nanos, NodeId};
 use quorate_pmem_log::{LogOptions, StorageBackend, open_medium};
 use quorate_replica::{
     CheckpointView, Clock, Consistency, Context, Handle, LeaderEligibility, Node, Pending, Problem,
-    Runner, StateMachine,
+    Runner, Severity, StateMachine,
 };
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
@@ -301,6 +301,31 @@ fn the_status_is_current_before_a_quiescent_replica_sleeps() {
         }
     }
     assert!(sleeps > 0, "never quiescent");
+}
+
+#[test]
+fn a_quiescent_replica_tells_its_peers_of_its_health_before_it_sleeps() {
+    let mut nodes = nodes_that_quiesce();
+    let clock = |ms| Clock { now: Nanos::from_millis(ms), wall_ms: 1_000_000 + ms };
+    for millisecond in 0..3_000 {
+        for node in &mut nodes {
+            node.step(clock(millisecond));
+        }
+    }
+    let is_healthy = |nodes: &[Node]| nodes[1].status().peers[0].healthy;
+    assert!(is_healthy(&nodes));
+
+    // The report wakes the first replica once. After that, only its own timer does.
+    let problem = Problem::application("queue_full", Severity::NotReady, "add workers");
+    nodes[0].handle().report_problems("queue", [problem]);
+    let mut next = Nanos(0);
+    for now in (4_000..5_000).map(clock) {
+        if now.now >= next {
+            next = nodes[0].step(now).next;
+        }
+        nodes[1].step(now);
+    }
+    assert!(!is_healthy(&nodes));
 }
 
 fn wall_ms() -> u64 {

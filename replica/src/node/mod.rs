@@ -375,21 +375,21 @@ impl Node {
         busy |= has_events;
 
         let now = self.parts.env.now();
-        let mut next = now + CHECK_INTERVAL;
+        let mut timeout = Nanos::MAX;
         if let Some(mut running) = self.running() {
             running.sample(&[Stage::Shipped]);
             // A lease read needs a clock reading from after its arrival. The core asks for one with
             // a timeout 1 ns ahead, so the next iteration must follow at once.
-            let timeout = running.core.poll_timeout();
+            timeout = running.core.poll_timeout();
             busy |= timeout <= now + Nanos(1);
-            next = running.next_turn(timeout);
             self.is_settled = !has_events && running.is_settled();
         }
-        if let Some(deadline) = self.parts.finish_relays() {
-            next = next.min(deadline);
-        }
+        let relay_deadline = self.parts.finish_relays().unwrap_or(Nanos::MAX);
+
+        // The status comes first, because a change in it keeps a quiescent replica awake.
         self.report(busy);
-        Turn { busy, next }
+        let next = self.running().map_or(now + CHECK_INTERVAL, |it| it.next_turn(timeout));
+        Turn { busy, next: next.min(relay_deadline) }
     }
 
     /// Processes the transport's events, and returns whether there were any.

@@ -395,7 +395,7 @@ impl Parts {
     #[cold]
     fn idle_interval(&self) -> Nanos {
         let now = self.env.now();
-        let is_complete = self.checked_at >= now && self.metrics.is_current_after(now);
+        let is_complete = self.checked_at >= now && self.metrics.reported_at >= now;
         if is_complete { IDLE_INTERVAL } else { REPORT_AGE_MAX }
     }
 

@@ -45,7 +45,7 @@ pub(crate) struct Metrics {
     pub(crate) proposed: VecDeque<(Slot, Nanos)>,
     /// The problem in the last published status, and the time of that status.
     pub(crate) problem: Option<Problem>,
-    reported_at: Nanos,
+    pub(crate) reported_at: Nanos,
     /// Whether the published status names an old role or leader. An operator's next command relies
     /// on those, so they must not wait for the interval.
     pub(crate) has_leader_changed: bool,
@@ -81,12 +81,6 @@ impl Metrics {
         now.since(self.reported_at) >= age_max
             || self.counters.steps <= 1
             || self.has_leader_changed
-    }
-
-    /// Whether the published status will be up to date as of `now` after this iteration, even if
-    /// the iteration is busy.
-    pub(crate) fn is_current_after(&self, now: Nanos) -> bool {
-        self.reported_at >= now || self.is_report_due(now, true)
     }
 
     pub(crate) fn new() -> Self {
