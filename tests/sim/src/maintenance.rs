@@ -51,7 +51,8 @@ enum SourceFault {
 /// The reasons for which a request may fail.
 #[derive(Debug)]
 enum Excuse {
-    /// A slow callback has blocked the replica that was asked, or the leader, past the timeout.
+    /// A slow callback has blocked the replica that was asked, the leader or the new voter past the
+    /// timeout. A slow restore is no excuse.
     Blocked,
     /// The new replica's connection to the leader has taken longer than the request timeout.
     Connecting,
@@ -334,7 +335,7 @@ impl Maintenance<'_> {
                 Some(Excuse::SourceFault)
             } else if is_connecting {
                 Some(Excuse::Connecting)
-            } else if was_blocked(asked) || first_leader.is_some_and(was_blocked) {
+            } else if [Some(asked), first_leader, joining].into_iter().flatten().any(was_blocked) {
                 Some(Excuse::Blocked)
             } else {
                 None
