@@ -310,6 +310,9 @@ fn take_text<'a>(bytes: &mut &'a [u8]) -> Option<&'a str> {
 pub struct NewCluster {
     /// The ID of the new cluster.
     pub cluster: u64,
+    /// See [`crate::LostCluster::uncertain_after`]. Always `None` before
+    /// [`crate::PROTOCOL_SESSIONS`].
+    pub uncertain_after: Option<Slot>,
 }
 
 impl NewCluster {
@@ -319,16 +322,21 @@ impl NewCluster {
     #[must_use]
     pub fn to_group(self) -> Bytes {
         let mut command = BytesMut::new();
-        command.put_slice(&[9, Self::TAG]);
+        command.put_slice(&[if self.uncertain_after.is_some() { 17 } else { 9 }, Self::TAG]);
         command.put_u64_le(self.cluster);
+        if let Some(slot) = self.uncertain_after {
+            command.put_u64_le(slot.0);
+        }
         control_group(&command)
     }
 
     /// Decodes an item's content. Returns `None` if it is not this command.
     #[must_use]
     pub fn decode(item: &[u8]) -> Option<Self> {
-        let cluster = item.strip_prefix(&[Self::TAG])?.try_into().ok()?;
-        Some(Self { cluster: u64::from_le_bytes(cluster) })
+        let mut rest = item.strip_prefix(&[Self::TAG])?;
+        let cluster = rest.try_get_u64_le().ok()?;
+        let uncertain_after = rest.try_get_u64_le().ok().map(Slot);
+        rest.is_empty().then_some(Self { cluster, uncertain_after })
     }
 }
 

@@ -145,7 +145,7 @@ fn contents_of_log_entries_have_the_recorded_format() {
         SessionCommand::Open { session: 1, owner: 2, idle_ms: 0 }.to_group(),
         SessionCommand::Open { session: 1, owner: 2, idle_ms: 3 }.to_group(),
         SessionCommand::Close { session: 1 }.to_group(),
-        NewCluster { cluster: 1 }.to_group(),
+        NewCluster { cluster: 1, uncertain_after: None }.to_group(),
         ResetTime { set_back_ms: 1 }.to_group(),
         CommandLimit { number: 1, bytes: 2 }.to_group(),
         CompareStates.to_group(),
@@ -162,6 +162,7 @@ fn contents_of_log_entries_have_the_recorded_format() {
         open_named(None),
         open_named(Some("principal")),
         Bytes::copy_from_slice(&Stamp::from_nanos(1_800_000_000_123_456_789).to_bytes()),
+        NewCluster { cluster: 1, uncertain_after: Some(Slot(2)) }.to_group(),
     ];
     assert_recorded("entries.hex", encodings);
 }

@@ -508,7 +508,7 @@ mod tests {
         while preamble.sessions.next_change().is_some() {}
 
         let store = EventStore::new(1_000);
-        store.begin_era(89);
+        store.begin_era(89, None);
         for slot in 90..110 {
             let mut emitted = BytesMut::new();
             [&b"topic"[..], b"payload"].iter().for_each(|item| put_item(&mut emitted, item));

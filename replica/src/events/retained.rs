@@ -38,8 +38,8 @@ impl Page {
 /// The newest events, and what is needed to tell whether a subscriber has missed older ones.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Retained {
-    /// The ID of each cluster's part of the history, and the slot of the last event before it. It
-    /// is empty until the protocol has events.
+    /// The ID of each cluster's part of the history, and the last slot that it shares with the
+    /// previous one. It is empty until the protocol has events.
     eras: Vec<(u64, Slot)>,
     /// The last dropped event of each topic, by the hash of its name. A subscriber of a quiet topic
     /// has missed nothing, however many events of other topics were dropped.
@@ -66,8 +66,9 @@ impl Retained {
         self.eras.last().map(|(era, _)| *era)
     }
 
-    pub(super) fn begin_era(&mut self, id: u64) {
-        self.eras.push((id.max(1), self.newest_slot()));
+    pub(super) fn begin_era(&mut self, id: u64, uncertain_after: Option<Slot>) {
+        let newest = self.newest_slot();
+        self.eras.push((id.max(1), uncertain_after.map_or(newest, |slot| slot.min(newest))));
     }
 
     /// The slot of the newest event, which is always retained.

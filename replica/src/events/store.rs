@@ -14,6 +14,7 @@ use crate::client::outcome::{Failure, Reason};
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use parking_lot::Mutex;
+use quorate_consensus::Slot;
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -132,10 +133,11 @@ impl EventStore {
         self.with(|index, _| index.retained.era().unwrap_or_default())
     }
 
-    /// The events from now on belong to the history that `id` identifies (rule F3).
-    pub(crate) fn begin_era(&self, id: u64) {
+    /// The events from now on belong to the history that `id` identifies (rule F3). So do those
+    /// after `uncertain_after`, which may differ from what the previous era had in their slots.
+    pub(crate) fn begin_era(&self, id: u64, uncertain_after: Option<Slot>) {
         self.with(|index, woken| {
-            index.retained.begin_era(id);
+            index.retained.begin_era(id, uncertain_after);
             index.wake_all(woken);
         });
     }

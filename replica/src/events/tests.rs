@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 fn store(bytes_max: usize) -> Arc<EventStore> {
     let store = EventStore::new(bytes_max);
-    store.begin_era(7);
+    store.begin_era(7, None);
     store.set_condition(Condition::CaughtUp);
     store
 }
@@ -86,7 +86,7 @@ fn position_from_another_history_is_refused() {
     emit(&old, 1, &[("a", "kept")]);
     restored.restore(old.retained());
     emit(&old, 2, &[("a", "lost")]);
-    restored.begin_era(8);
+    restored.begin_era(8, None);
     emit(&restored, 4, &[("a", "new")]);
 
     let mut reader = feed(&old, "a", Position::START);
@@ -138,10 +138,27 @@ fn quiet_feed_notices_a_restore() {
     let mut quiet = feed(&old, "a", Position::after(Slot(100)));
     assert_eq!(quiet.try_next(), Ok(None));
 
-    new.begin_era(8);
+    new.begin_era(8, None);
     emit(&new, 50, &[("a", "would be skipped")]);
     let error = feed(&new, "a", quiet.position()).try_next().unwrap_err();
     assert!(matches!(error, Failure::Rejected(Reason::EventsUndone { .. })), "{error}");
+}
+
+// Rule F3.
+#[test]
+fn feed_notices_that_a_recovery_may_have_replaced_its_event() {
+    let (old, new) = (store(1 << 20), store(1 << 20));
+    for (store, value) in [(&old, "chosen"), (&new, "not chosen")] {
+        emit(store, 1, &[("a", "certain")]);
+        emit(store, 2, &[("a", value)]);
+    }
+    let mut before = feed(&old, "a", Position::START);
+    assert_eq!(drain(&mut before), ["certain", "chosen"]);
+
+    new.begin_era(8, Some(Slot(1)));
+    let error = feed(&new, "a", before.position()).try_next().unwrap_err();
+    let Failure::Rejected(Reason::EventsUndone { resume }) = error else { panic!("{error}") };
+    assert_eq!(drain(&mut feed(&new, "a", resume)), ["not chosen"]);
 }
 
 // Rule F4.

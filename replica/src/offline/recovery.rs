@@ -429,8 +429,8 @@ impl Recovery {
         let ballots = uncertain.map(|entry| entry.as_ref().map_or(Ballot::ZERO, |it| it.ballot));
         let earlier = all().filter_map(|survivor| Some(survivor.interrupted?.ballot_min));
         // If the survivors intersect every quorum, each chosen slot keeps its value at any ballot.
-        let highest = Ballot { round: Ballot::ROUND_MAX, node: NodeId(u16::MAX) };
-        let ballot_min = if may_lose { ballots.chain(earlier).min() } else { Some(highest) };
+        let ballot_min =
+            if may_lose { ballots.chain(earlier).min() } else { Some(LostCluster::NO_LOSS) };
         let values = entries.into_iter().map(|it| it.map_or_else(Value::noop, |it| it.value));
         let promised = all().map(|survivor| survivor.log.recovered().promised).max();
         let plan = Self {

@@ -19,7 +19,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         if !self.sessions.is_extended() {
             self.sessions.extend();
             // The digest covers random session IDs, so no other cluster has the same one.
-            self.events.begin_era(self.digest);
+            self.events.begin_era(self.digest, None);
         }
     }
 

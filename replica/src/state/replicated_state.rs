@@ -464,13 +464,13 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
                 outcomes.on_session_command(open.session);
             } else if CompareStates::decode(item).is_some() {
                 self.is_compared = true;
-            } else if let Some(NewCluster { cluster }) = NewCluster::decode(item)
+            } else if let Some(NewCluster { cluster, uncertain_after }) = NewCluster::decode(item)
                 && cluster != self.entered
             {
                 self.entered = cluster;
                 self.sessions.enter_new_cluster();
                 if self.sessions.is_extended() {
-                    self.events.begin_era(cluster);
+                    self.events.begin_era(cluster, uncertain_after);
                 }
                 let context = self.context(slot, self.time_ms);
                 self.machine.methods_mut().enter_new_cluster(&context)?;

@@ -239,8 +239,10 @@ mod tests {
     // Rule S13.
     #[test]
     fn commands_after_another_state_change_are_not_resolved() {
-        let changes =
-            [NewCluster { cluster: 1 }.to_group(), ResetTime { set_back_ms: 1 }.to_group()];
+        let changes = [
+            NewCluster { cluster: 1, uncertain_after: None }.to_group(),
+            ResetTime { set_back_ms: 1 }.to_group(),
+        ];
         for change in changes {
             let mut state =
                 ReplicatedState::new(Box::new(Resolving::default()), Versions::default());

@@ -138,6 +138,15 @@ fn long_service_returns_after_the_loss_of_a_majority() {
     panic!("no run needed {missed:?}");
 }
 
+// Rule F3.
+#[test]
+#[ignore = "very slow"]
+fn long_feeds_notice_values_that_a_recovery_has_replaced() {
+    for seed in [475_063_729_440, 475_063_729_986] {
+        assert_eq!(simulator(RunKind::Disaster).run(seed).violation, None, "seed {seed}");
+    }
+}
+
 #[test]
 #[ignore = "slow"]
 fn shrink_keeps_all_faults_of_a_passing_run() {

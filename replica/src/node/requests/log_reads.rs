@@ -158,7 +158,7 @@ fn add_executed(committed: &mut Committed, entry: &Entry, omissions: &Omissions)
                     add(LogEvent::Command(value.bytes.slice_ref(item).into()));
                 }
                 number += 1;
-            } else if let Some(NewCluster { cluster }) = NewCluster::decode(item) {
+            } else if let Some(NewCluster { cluster, .. }) = NewCluster::decode(item) {
                 add(LogEvent::NewCluster(cluster));
             } else if let Some(ResetTime { set_back_ms }) = ResetTime::decode(item) {
                 add(LogEvent::TimeSetBack(set_back_ms));

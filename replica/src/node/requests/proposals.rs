@@ -171,7 +171,12 @@ impl Running<'_> {
         let record = self.record;
         let has_taken_over = record.origin.is_some() || record.recovered_from.is_some();
         let is_due = has_taken_over && self.parts.application.summary().entered != record.cluster;
-        is_due.then_some(NewCluster { cluster: record.cluster })
+        is_due.then(|| {
+            let has_events = self.core.configurations().latest().protocol >= PROTOCOL_SESSIONS;
+            let lost = record.recovered_from.filter(|_| has_events);
+            let uncertain_after = lost.and_then(|lost| lost.uncertain_after());
+            NewCluster { cluster: record.cluster, uncertain_after }
+        })
     }
 
     /// Whether there is something to propose and the window has space. The core accepts nothing
