@@ -213,7 +213,12 @@ impl Maintenance<'_> {
         self.world.log(|| format!("maintenance: transfer to replica {}", target + 1));
         let deadline = self.deadline();
         loop {
-            let Some((_, from)) = leader(self.world) else {
+            // A leader cannot hand over until it has committed its first entry.
+            let has_begun = |(_, node): &(Ballot, usize)| {
+                let subject = self.world.replicas[*node].subject();
+                subject.is_some_and(|it| it.core.has_committed_barrier())
+            };
+            let Some((_, from)) = leader(self.world).filter(has_begun) else {
                 self.tick("the leadership transfer", deadline)?;
                 continue;
             };
