@@ -62,7 +62,7 @@ pub enum Code {
     QUORATE_SESSION_ENDED = 16,
     /// The feed's next event is no longer retained. See quorate_feed_resume_position().
     QUORATE_EVENTS_TRIMMED = 17,
-    /// A restore or a recovery has undone events before the feed's position. See
+    /// A restore or a recovery may have undone events before the feed's position. See
     /// quorate_feed_resume_position().
     QUORATE_EVENTS_UNDONE = 18,
     /// The feed's position is from another cluster.

@@ -47,7 +47,8 @@ impl LostCluster {
     /// The `ballot_min` of a recovery that cannot have lost a chosen value.
     pub const NO_LOSS: Ballot = Ballot { round: Ballot::ROUND_MAX, node: NodeId(u16::MAX) };
 
-    /// The slot after which the recovery may have kept values that the lost cluster did not choose.
+    /// The slot after which the recovery may have replaced chosen values, or `None` if it cannot
+    /// have.
     #[must_use]
     pub fn uncertain_after(&self) -> Option<Slot> {
         (self.ballot_min != Self::NO_LOSS && self.certain < self.last).then_some(self.certain)

@@ -350,7 +350,7 @@ def restore() -> None:
     assert resting() == BOOK
     # Its file has a trade that is not in the backup, so it must not just go on.
     copy = drop_copy(NEW)
-    assert copy.fails() and "has lost the events" in copy.log.read_text()
+    assert copy.fails() and "lost or replaced the events" in copy.log.read_text()
     say("restored the backup")
 
 

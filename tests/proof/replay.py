@@ -33,7 +33,7 @@ class Process:
             setattr(self, line.kind, line.words)
         elif line.kind == "disk":
             s, b, v = self.recording.entry(line.words[0])
-            # A start that fails has listed the disk too. The next attempt lists it again.
+            # A failed start also logs the entries, so drop them when the next one logs them again.
             if s <= next(reversed(self.disk), 0):
                 self.disk.clear()
             self.disk[s] = b, v

@@ -385,7 +385,7 @@ impl Pipeline {
 
     /// Removes a submission that will get no reply, and returns it for the caller to fail. If a
     /// later command of a gapless pipeline was applied, then so was this one, and only its reply is
-    /// missing.
+    /// missing. It then completes with `ReplyDropped`, and this returns `None`.
     fn give_up(&mut self, index: usize) -> Option<Submission> {
         let submission = self.remove(index);
         if self.is_gapless && submission.is_in(&(0..self.applied_below)) {

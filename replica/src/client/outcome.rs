@@ -232,10 +232,11 @@ pub enum Reason {
         /// The position of the topic's last event that is gone.
         resume: Position,
     },
-    /// The subscriber has received events that a restore or a recovery has undone.
+    /// The subscriber has received events that a restore or a recovery may have undone.
     #[error(
-        "the cluster was restored or recovered, and has lost the events after {resume} that this \
-         subscriber has received. Undo their effects, and subscribe after that position"
+        "the cluster was restored or recovered, and may have lost or replaced the events after \
+         {resume} that this subscriber has received. Undo their effects, and subscribe after \
+         that position"
     )]
     EventsUndone {
         /// The last position that both histories share.

@@ -38,8 +38,8 @@ impl Page {
 /// The newest events, and what is needed to tell whether a subscriber has missed older ones.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Retained {
-    /// The ID of each cluster's part of the history, and the last slot that it shares with the
-    /// previous one. It is empty until the protocol has events.
+    /// The ID of each cluster's part of the history, and the slot up to which positions from the
+    /// previous era stay valid. It is empty until the protocol has events.
     eras: Vec<(u64, Slot)>,
     /// The last dropped event of each topic, by the hash of its name. A subscriber of a quiet topic
     /// has missed nothing, however many events of other topics were dropped.
@@ -137,7 +137,7 @@ impl Retained {
     /// Appends everything but the events. Little endian:
     ///
     /// ```text
-    /// count u32, count * (era u64, slot of the last event before it u64)
+    /// count u32, count * (era u64, last valid slot of the previous era u64)
     /// floor: slot u64, index u32
     /// (hash of a topic u64, slot u64, index u32)*
     /// ```

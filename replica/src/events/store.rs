@@ -133,8 +133,8 @@ impl EventStore {
         self.with(|index, _| index.retained.era().unwrap_or_default())
     }
 
-    /// The events from now on belong to the history that `id` identifies (rule F3). So do those
-    /// after `uncertain_after`, which may differ from what the previous era had in their slots.
+    /// Begins the era `id` (rule F3). Older positions after `uncertain_after` become invalid,
+    /// because the recovery may have replaced their events.
     pub(crate) fn begin_era(&self, id: u64, uncertain_after: Option<Slot>) {
         self.with(|index, woken| {
             index.retained.begin_era(id, uncertain_after);

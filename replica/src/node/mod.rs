@@ -386,7 +386,8 @@ impl Node {
         }
         let relay_deadline = self.parts.finish_relays().unwrap_or(Nanos::MAX);
 
-        // The status comes first, because a change in it keeps a quiescent replica awake.
+        // Publish the status before choosing the next wake-up, because a change in it must keep a
+        // quiescent replica awake.
         self.report(busy);
         let next = self.running().map_or(now + CHECK_INTERVAL, |it| it.next_turn(timeout));
         Turn { busy, next: next.min(relay_deadline) }

@@ -97,7 +97,7 @@ impl Running<'_> {
     }
 
     /// Tells the core whether the state machine is healthy enough for this replica to lead, which
-    /// tag to send to the peers, and where its rounds begin.
+    /// tag to send to the peers, and the first round that its ballots may use.
     pub(crate) fn report_application(&mut self) {
         let Parts { application, env, divergence, log, metrics, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);

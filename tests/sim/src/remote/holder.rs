@@ -73,7 +73,8 @@ impl World {
         if is_due {
             remote.holder.next_at = self.now + remote.random.exponential(shape.think_mean);
         }
-        // A slow answer to the opening also counts, because the client cannot renew until then.
+        // A slow reply counts as an outage even while opening, because the client cannot renew
+        // until the session is open.
         let patience = shape.ttl_ms * MS / 8;
         if remote.holder.waits_since.is_some_and(|since| self.now - since > patience) {
             remote.holder.let_down_at = Some(self.now);
