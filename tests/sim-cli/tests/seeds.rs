@@ -142,7 +142,7 @@ fn long_service_returns_after_the_loss_of_a_majority() {
 #[test]
 #[ignore = "very slow"]
 fn long_feeds_notice_values_that_a_recovery_has_replaced() {
-    for seed in [475_063_729_440, 475_063_729_986] {
+    for seed in [475_063_729_440, 475_063_729_986, 480_341_532_207, 480_341_532_394] {
         assert_eq!(simulator(RunKind::Disaster).run(seed).violation, None, "seed {seed}");
     }
 }

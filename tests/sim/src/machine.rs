@@ -191,6 +191,8 @@ pub(crate) struct Ledger {
     pub(crate) corrupts: Option<u64>,
     /// The last slot that the cluster has inherited from another one, or 0.
     pub(crate) inherited: u64,
+    /// The last inherited slot that a recovery could prove to be unchanged (rule F3).
+    pub(crate) proven: u64,
     /// Whether a state machine has entered this cluster (rule N9).
     is_entered: bool,
 }
@@ -207,6 +209,7 @@ impl Ledger {
             journal: self.journal.inherited_through(kept),
             time_ms: self.time_ms,
             inherited: kept,
+            proven: kept,
             ..Self::default()
         };
         new.slots.retain(|slot, _| *slot <= kept);

@@ -186,7 +186,7 @@ impl Subscriber {
                     old == new
                 };
                 let is_true =
-                    former.is_some_and(is_shared) && self.position.slot().0 > ledger.inherited;
+                    former.is_some_and(is_shared) && self.position.slot().0 > ledger.proven;
                 (self.position, self.last) = (resume, None);
                 is_true
             }

@@ -209,6 +209,7 @@ impl Replacement<'_> {
 
         // A durable state machine does not apply again what it has stored.
         self.begin_successor(stored.as_ref().map_or(kept, |stored| kept.max(stored.slot)));
+        self.world.ledger.lock().proven = proven.0;
         // The log has kept fewer slots than this storage holds, and continues with different
         // values. If the replica starts anyway, the inherited digests show whether that was safe.
         self.world.checks.forget_values_above(kept);
