@@ -66,6 +66,12 @@ impl Learner<'_> {
 }
 
 impl CatchUp {
+    /// Whether the log was trimmed beyond the state machine, as after the loss of a checkpoint.
+    pub(super) fn lacks_trimmed_slots(&self, state: &State) -> bool {
+        let next = state.applied_slot.next();
+        next < self.log_first && next < state.acceptor.window.first()
+    }
+
     /// See [`Paxos::snapshot_needed`](super::Paxos::snapshot_needed).
     pub(super) fn snapshot_needed(&self, state: &State) -> Option<Slot> {
         if state.eligibility.log_failed {
@@ -73,8 +79,7 @@ impl CatchUp {
         }
         // The slots are known to be chosen, and only the state machine is missing them. This can
         // happen to a leader too, and if it is the only voter, it cannot hand over to anyone else.
-        let next = state.applied_slot.next();
-        if next < self.log_first && next < state.acceptor.window.first() {
+        if self.lacks_trimmed_slots(state) {
             return Some(self.log_first.previous());
         }
         if matches!(state.role, Role::Leader(_)) {

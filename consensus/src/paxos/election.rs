@@ -31,7 +31,7 @@ use alloc::vec::Vec;
 pub const LATE_SLOTS: u64 = 4096;
 
 const BOUND_BY_LEASE: &str = "a lease that it granted has not expired";
-const DIVERGED_AND_AHEAD: &str = "its state has diverged, and the candidate is behind it";
+const CANNOT_SEND: &str = "its state has diverged or is missing, and the candidate is behind it";
 const HIGHER_PROMISE: &str = "it has promised a higher ballot";
 const VOTE_IN_DOUBT: &str = "it may have lost votes, or is no longer a voter";
 
@@ -172,7 +172,7 @@ impl Election<'_> {
             (self.is_fetching(), "it has won an election and is fetching values"),
             (is_late, "the candidate's state machine is far behind"),
             (is_bound, BOUND_BY_LEASE),
-            (self.may_withhold(commit_slot.next()), DIVERGED_AND_AHEAD),
+            (self.may_withhold(commit_slot.next()), CANNOT_SEND),
         ];
         let objection = objections.into_iter().find(|(applies, _)| *applies);
         if let Some((_, reason)) = objection {
@@ -186,14 +186,16 @@ impl Election<'_> {
             .send(from, Message::PreVoteReply { ballot, granted, promised, incarnation });
     }
 
-    /// Whether this replica has diverged and knows that `slot` is chosen. It then refuses a
-    /// candidate for which that slot is still open (rule D2).
+    /// Whether this replica knows that `slot` is chosen, but may send neither its value nor a state
+    /// that covers it. It then refuses a candidate for which that slot is still open (P4, D2).
     ///
-    /// Its promise would make the candidate wait for the chosen value (rule P4), which a diverged
-    /// replica may not send. If no other replica knows that the slot is chosen, every election
-    /// would wait forever. With a quorum of the others, the candidate adopts the value instead.
+    /// Its promise would make the candidate wait for the chosen value. If no other replica knows
+    /// that the slot is chosen, every election would wait forever. With a quorum of the others, the
+    /// candidate adopts the value instead.
     fn may_withhold(&self, slot: Slot) -> bool {
-        self.state.eligibility.has_diverged && slot <= self.state.commit_slot
+        let is_lost =
+            slot < self.catch_up.log_first && self.catch_up.lacks_trimmed_slots(self.state);
+        (self.state.eligibility.has_diverged || is_lost) && slot <= self.state.commit_slot
     }
 
     /// Whether the cluster has a working leader, as far as this replica can see.
@@ -348,7 +350,7 @@ impl Election<'_> {
             return self.state.outbox.explain(refusal(HIGHER_PROMISE));
         }
         if self.may_withhold(first) {
-            return self.state.outbox.explain(refusal(DIVERGED_AND_AHEAD));
+            return self.state.outbox.explain(refusal(CANNOT_SEND));
         }
 
         // Don't reply while a lease binds us (rule R7), unless the leader of `released` has given
