@@ -156,11 +156,11 @@ impl World {
                 });
             }
             Err(pause) => {
-                if self.replicas[node].process.is_some() {
-                    remote.holder.let_down_at = Some(self.now);
-                }
                 let waited =
                     if self.replicas[node].paused { remote.state.connect_timeout().0 } else { 0 };
+                if self.replicas[node].process.is_some() {
+                    remote.holder.let_down_at = Some(self.now + waited);
+                }
                 remote.idle_until = remote.idle_until.max(self.now + waited + pause.0);
             }
         }
