@@ -66,7 +66,8 @@ impl Learner<'_> {
 }
 
 impl CatchUp {
-    /// Whether the log was trimmed beyond the state machine, as after the loss of a checkpoint.
+    /// Whether the next slot to apply has already been trimmed from the log, for example because a
+    /// checkpoint was lost.
     pub(super) fn lacks_trimmed_slots(&self, state: &State) -> bool {
         let next = state.applied_slot.next();
         next < self.log_first && next < state.acceptor.window.first()

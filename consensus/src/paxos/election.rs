@@ -31,7 +31,8 @@ use alloc::vec::Vec;
 pub const LATE_SLOTS: u64 = 4096;
 
 const BOUND_BY_LEASE: &str = "a lease that it granted has not expired";
-const CANNOT_SEND: &str = "its state has diverged or is missing, and the candidate is behind it";
+const CANNOT_SEND_VALUES: &str =
+    "its state has diverged or is missing, and the candidate is behind it";
 const HIGHER_PROMISE: &str = "it has promised a higher ballot";
 const VOTE_IN_DOUBT: &str = "it may have lost votes, or is no longer a voter";
 
@@ -172,7 +173,7 @@ impl Election<'_> {
             (self.is_fetching(), "it has won an election and is fetching values"),
             (is_late, "the candidate's state machine is far behind"),
             (is_bound, BOUND_BY_LEASE),
-            (self.may_withhold(commit_slot.next()), CANNOT_SEND),
+            (self.may_withhold(commit_slot.next()), CANNOT_SEND_VALUES),
         ];
         let objection = objections.into_iter().find(|(applies, _)| *applies);
         if let Some((_, reason)) = objection {
@@ -186,12 +187,13 @@ impl Election<'_> {
             .send(from, Message::PreVoteReply { ballot, granted, promised, incarnation });
     }
 
-    /// Whether this replica knows that `slot` is chosen, but may send neither its value nor a state
-    /// that covers it. It then refuses a candidate for which that slot is still open (P4, D2).
+    /// Whether this replica knows that `slot` is chosen, but can't send its value or a snapshot
+    /// that covers it, because its state has diverged or is missing. It then refuses any candidate
+    /// whose commit slot is below `slot` (rules P4, D2).
     ///
     /// Its promise would make the candidate wait for the chosen value. If no other replica knows
-    /// that the slot is chosen, every election would wait forever. With a quorum of the others, the
-    /// candidate adopts the value instead.
+    /// that the slot is chosen, every election would wait forever. If this replica refuses, the
+    /// candidate needs a quorum of the other voters, and adopts the value from them.
     fn may_withhold(&self, slot: Slot) -> bool {
         let is_lost =
             slot < self.catch_up.log_first && self.catch_up.lacks_trimmed_slots(self.state);
@@ -350,7 +352,7 @@ impl Election<'_> {
             return self.state.outbox.explain(refusal(HIGHER_PROMISE));
         }
         if self.may_withhold(first) {
-            return self.state.outbox.explain(refusal(CANNOT_SEND));
+            return self.state.outbox.explain(refusal(CANNOT_SEND_VALUES));
         }
 
         // Don't reply while a lease binds us (rule R7), unless the leader of `released` has given
