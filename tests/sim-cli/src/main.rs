@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_sim::simulator;
 use quorate_simulator::{
-    Counts, Coverage, CoveredBy, Focus, Outcome, Point, Remedy, RunKind, Scenario, parse_seeds,
+    Counts, Coverage, CoveredBy, Focus, Outcome, Point, Remedy, RunKind, Scenario, attempt,
+    parse_seeds,
 };
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -313,6 +314,16 @@ impl Sum {
     }
 }
 
+/// Runs `seed`. A panic while the run is set up or torn down also fails the seed. Otherwise it would
+/// end the worker, and nothing would name the seed.
+fn run_caught(seed: u64, run_kind: RunKind) -> Outcome {
+    attempt(|| simulator(run_kind).run(seed)).unwrap_or_else(|panic| Outcome {
+        seed,
+        violation: Some(format!("panic: {panic}")),
+        ..Outcome::default()
+    })
+}
+
 fn many(plan: &Plan, jobs: usize) -> Sum {
     let Plan { kept, fresh, deadline, run_kind, fail_fast } = plan;
     let cpu = cpu_seconds();
@@ -336,7 +347,7 @@ fn many(plan: &Plan, jobs: usize) -> Sum {
                     {
                         return;
                     }
-                    let outcome = simulator(*run_kind).run(seed);
+                    let outcome = run_caught(seed, *run_kind);
                     let mut sum = sum.lock();
                     if *fail_fast && !sum.failures.is_empty() {
                         return;

@@ -4,7 +4,8 @@ use quorate_replica::AnyStateMachine;
 use quorate_rig::machines::Counter;
 use quorate_sim::simulator;
 use quorate_simulator::{
-    Application, Coverage, CoveredBy, Remedy, Requests, RunKind, Scenario, run_application,
+    Application, Coverage, CoveredBy, Remedy, Requests, RunKind, Scenario, Simulator, Store,
+    run_application,
 };
 use std::sync::Arc;
 
@@ -55,6 +56,31 @@ impl Requests for Counting {
     fn query(&self, _: u64) -> Vec<u8> {
         Vec::new()
     }
+}
+
+/// Panics in the clients, which is outside the turn of any replica.
+struct Panicking;
+
+impl Requests for Panicking {
+    fn command(&self, _: u64) -> Vec<u8> {
+        panic!("no commands")
+    }
+
+    fn query(&self, _: u64) -> Vec<u8> {
+        Vec::new()
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_panic_outside_a_turn_fails_its_seed() {
+    let store = Store { application: Arc::new(Counting), requests: || Box::new(Panicking) };
+    let simulator = Simulator { kind: RunKind::Plain, store: Some(store) };
+    // Only a tenth of the runs use the store.
+    let failed = (0..100).map(|seed| simulator.run_traced(seed)).find(|it| it.violation.is_some());
+    let failed = failed.unwrap();
+    assert_eq!(failed.violation.unwrap(), "panic: no commands");
+    assert!(!failed.trace.is_empty());
 }
 
 #[test]

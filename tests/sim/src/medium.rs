@@ -628,6 +628,10 @@ impl Area for SimArea {
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.control.operation(self.change)?;
         self.control.check_space()?;
+        // Like a mapped file, the area cannot grow.
+        if offset + bytes.len() as u64 > self.bytes() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
         self.contents.lock().write(offset, bytes);
         Ok(())
     }

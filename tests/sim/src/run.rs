@@ -1,6 +1,6 @@
 //! Drives one run through the safety phase, the liveness phase and the final checks.
 
-use crate::application::{Application, Requests};
+use crate::application::{Application, Requests, attempt};
 use crate::budget::{index_of, node_id};
 use crate::coverage::{Coverage, Scenario, note_checkpoints};
 use crate::focus::Focus;
@@ -239,7 +239,12 @@ impl Simulator {
             world.clients.application = Some(Arc::clone(&store.application));
             world.clients.application_requests = Some((store.requests)());
         }
-        run_world(world)
+        attempt(|| run_world(&mut world)).unwrap_or_else(|panic| Outcome {
+            seed: world.seed,
+            violation: Some(format!("panic: {panic}")),
+            trace: world.trace.take().map(Vec::from).unwrap_or_default(),
+            ..Outcome::default()
+        })
     }
 }
 
@@ -258,10 +263,10 @@ pub fn run_application(
     let mut world = World::new(seed, shape, plan, trace);
     world.clients.application = Some(application);
     world.clients.application_requests = Some(requests);
-    run_world(world)
+    run_world(&mut world)
 }
 
-fn run_world(mut world: World) -> Outcome {
+fn run_world(world: &mut World) -> Outcome {
     let seed = world.seed;
     let faults = world.faults.len() as u64;
     world.log(|| format!("seed {seed}"));
@@ -269,22 +274,22 @@ fn run_world(mut world: World) -> Outcome {
     world.log(|| format!("{shape:?}"));
     world.run_until(shape.safety_nanos);
     if shape.load.is_calm && world.violation.is_none() {
-        overload::check(&mut world);
+        overload::check(world);
     }
     if world.violation.is_none() {
-        end_faults(&mut world);
+        end_faults(world);
     }
     if world.violation.is_none() && shape.named.is_some() {
         world.await_sessions_and_subscribers();
     }
     if world.violation.is_none() && shape.has_maintenance {
-        maintenance::run(&mut world);
+        maintenance::run(world);
     }
     if world.violation.is_none() {
-        expiry::check_lock(&mut world);
+        expiry::check_lock(world);
     }
     if world.violation.is_none() {
-        check_history(&mut world);
+        check_history(world);
     }
     if world.violation.is_none() && world.coverage.of(Scenario::AllLogsCorrupt).injected > 0 {
         world.coverage.observe(Scenario::AllLogsCorrupt);
@@ -292,7 +297,7 @@ fn run_world(mut world: World) -> Outcome {
     finish(seed, faults, world)
 }
 
-fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
+fn finish(seed: u64, faults: u64, world: &mut World) -> Outcome {
     let leader = world.leader();
     world.operator.settle_scenarios(&world.checks, &world.replicas, leader, &mut world.coverage);
     let checked = world.clients.history.len() as u64;
