@@ -12,6 +12,7 @@ use crate::shape::{MS, NamedShape};
 use crate::world::World;
 use quorate::Session;
 use quorate::session::{Ended, Opening, SessionInfo};
+use quorate_consensus::PROTOCOL_SESSIONS;
 use quorate_replica::{Failure, Pending, Reason};
 use std::task::Poll;
 use std::time::Duration;
@@ -216,6 +217,12 @@ impl World {
             let ledger = world.ledger.lock();
             if let Some(session) = ledger.journal.any_open(with_kept) {
                 return Some(format!("S21: {session:?} does not end"));
+            }
+            // A recovered cluster can begin with a protocol that has no events. Feeds from the lost
+            // cluster then wait for the upgrade (rule F4).
+            if world.checks.members.newest().is_some_and(|(_, it)| it.protocol < PROTOCOL_SESSIONS)
+            {
+                return None;
             }
             let remotes = world.remotes.iter().flatten().flat_map(|it| &it.subscribers);
             let locals = world.subscribers.iter().map(|it| &it.subscriber);
