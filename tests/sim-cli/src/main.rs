@@ -314,8 +314,8 @@ impl Sum {
     }
 }
 
-/// Runs `seed`. A panic while the run is set up or torn down also fails the seed. Otherwise it would
-/// end the worker, and nothing would name the seed.
+/// Runs `seed`. A panic while the run is set up or torn down also fails the seed. Otherwise it
+/// would end the worker, and nothing would name the seed.
 fn run_caught(seed: u64, run_kind: RunKind) -> Outcome {
     attempt(|| simulator(run_kind).run(seed)).unwrap_or_else(|panic| Outcome {
         seed,
