@@ -58,11 +58,16 @@ def commands(programs, options):
 
 def clusters(output):
     """The lines of each cluster with their numbers. A script prints its commands after `>`."""
-    found = [[]]
+    found, first = [[]], None
     for number, line in enumerate(output.splitlines(), 1):
         if line.startswith(("> cluster", "> quietly cluster")):
             found.append([])
         elif not line.startswith(">"):
+            # A simulated cluster that loses every disk before its first commit is created again.
+            words = line.split()
+            if words[1:4] == ["start", "0.0", "0"] and words[-1] != first:
+                found.append([])
+                first = words[-1]
             found[-1].append((number, line))
     return [lines for lines in found if lines]
 
