@@ -5,7 +5,7 @@ use crate::state::state_machine::{CommandFilter, Describer};
 use quorate_consensus::buggify::Buggify;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{
-    Address, Incarnation, Nanos, NodeId, PROTOCOL_FIRST, PROTOCOL_NEWEST, Settings, Slot,
+    Address, Incarnation, Nanos, NodeId, PROTOCOL_NEWEST, Settings, Slot,
 };
 use quorate_pmem_log::Durability;
 use quorate_transport::codec::MESSAGE_BYTES_MAX;
@@ -441,13 +441,12 @@ impl Default for UnstableOptions {
 }
 
 impl NodeOptions {
-    /// Creates the options for a replica that is started without the builder. They use the first
-    /// protocol version.
+    /// Creates the options for a replica that is started without the builder.
     #[doc(hidden)]
     #[must_use]
     pub fn new(node: NodeId, contacts: Vec<NodeId>, seed: u64) -> Self {
         let internal = Internals { node, contacts, seed, ..Internals::default() };
-        Self { internal, readmit: Some(false), protocol: PROTOCOL_FIRST, ..Self::default() }
+        Self { internal, readmit: Some(false), ..Self::default() }
     }
 
     /// The upper bound of the randomized election timeout.

@@ -16,7 +16,7 @@ use crate::tasks::Tasks;
 use crate::transport::SimTransport;
 use crate::world::{World, WorldEvent};
 use parking_lot::Mutex;
-use quorate_consensus::{Incarnation, Member, PROTOCOL_NEWEST, Slot};
+use quorate_consensus::{Incarnation, Member, Slot};
 use quorate_pmem_log::{End, Identity, Recovered, StorageBackend, SyncSteps};
 use quorate_replica::{AnyStateMachine, Durable, Node, NodeError};
 use std::sync::Arc;
@@ -151,11 +151,6 @@ impl World {
         self.clients.application.is_some() && !self.shape.with_store
     }
 
-    /// Whether the replicas end up with the newest protocol version. Otherwise they have the first.
-    pub(crate) fn has_newest_protocol(&self) -> bool {
-        self.shape.sessions.is_some() || self.has_foreign_machine()
-    }
-
     /// Whether the state machines have disks of their own.
     pub(crate) fn has_durable_machines(&self) -> bool {
         let is_volatile = self.shape.profile.kind == StorageBackend::Memory;
@@ -207,9 +202,8 @@ impl World {
         let mut options =
             options(&self.replicas[node], &self.shape, self.random.word(), &self.buggify);
         let old_protocol = self.shape.named.as_ref().and_then(|named| named.old_protocol);
-        if self.has_newest_protocol() {
-            let limit = self.upgrades.limit_protocol(node, old_protocol);
-            options.protocol = limit.unwrap_or(PROTOCOL_NEWEST);
+        if let Some(old) = self.upgrades.limit_protocol(node, old_protocol) {
+            options.protocol = old;
         }
         options.internal.trace = self.steps.clone();
         self.record_disk(&log, &recovered);

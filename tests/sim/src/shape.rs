@@ -310,7 +310,7 @@ impl Shape {
         }
         let mut named = NamedShape::draw(random);
         if self.profile.kind != StorageBackend::Memory && random.percent(15) {
-            named.old_protocol = Some(random.pick(&[2, 3, 3]));
+            named.old_protocol = Some(random.pick(&[1, 2, 3]));
             self.has_upgrades = true;
         }
         self.named = Some(named);

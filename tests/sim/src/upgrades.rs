@@ -232,7 +232,7 @@ impl World {
             world.check_versions();
             let (_, newest) = world.checks.members.newest()?;
             if world.upgrades.acknowledged == FINAL_RELEASE {
-                let is_old = world.has_newest_protocol() && newest.protocol < PROTOCOL_NEWEST;
+                let is_old = newest.protocol < PROTOCOL_NEWEST;
                 return is_old.then(|| format!("V2: protocol version {} stays", newest.protocol));
             }
             let members: Vec<usize> = newest.members().map(|it| index_of(it.node)).collect();
