@@ -319,14 +319,14 @@ typedef struct {
     // In memory: replaces the whole state with what `save` wrote under `version`, here or on
     // another replica.
     int (*restore)(void *state, quorate_reader *input, uint32_t version);
-    // In memory, optional: a nonzero number lets the replicas compare their entire states whenever
-    // the leader takes a checkpoint, and after quorate_checkpoint(). Without it, a divergence is
-    // only detected once it affects a reply.
+    // In memory, optional: the replicas compare their entire states whenever the leader takes a
+    // checkpoint, and after quorate_checkpoint(). With 0, a replica in the minority takes a peer's
+    // state, and comparing ends if the bytes still differ.
     //
-    // You promise that `save` writes equal bytes for equal states on every replica with the same
-    // number, even after `restore`. Beware of padding, pointers and the order of hash tables,
-    // because a replica whose bytes differ from the majority's stops serving. Change the number
-    // whenever you change the encoding.
+    // With any other number, you promise that `save` writes equal bytes for equal states on every
+    // replica with the same number, even after `restore`. Beware of padding, pointers and the
+    // order of hash tables, because a replica whose bytes differ from the majority's stops
+    // serving. Change the number whenever you change the encoding.
     uint32_t checkpoint_format;
     // On disk: a directory for temporary snapshots, which no other replica uses. It must be on
     // your database's file system, and outside both the database and the log's `directory`.
@@ -632,6 +632,8 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // request_timeout             5s      See quorate_queue_set_timeout().
 // execution_grace             0s      How long one command or query may run without that time
 //                                     counting toward the timeouts of requests.
+// timers.stop_timeout         5s      How long quorate_stop() may take to hand over the leadership
+//                                     and to take a checkpoint.
 // heartbeat_interval          25ms    At most a third of election_timeout.
 // election_timeout            200ms   An election starts after one to two times this much silence.
 // campaign_delay_max          0s      The longest random delay before an election, when the
@@ -789,9 +791,9 @@ quorate_code quorate_start(const quorate_options *options,
                            const quorate_machine *machine,
                            quorate_replica **replica);
 
-// Stops and frees the replica. It waits for running callbacks, and the state machine is never
-// called after it returns. The replica's queues stay valid, and their outstanding requests
-// complete with an error.
+// Stops and frees the replica. It hands over the leadership, takes a checkpoint and waits for
+// running callbacks, and the state machine is never called after it returns. The replica's queues
+// stay valid, and their outstanding requests complete, if need be with an error.
 quorate_code quorate_stop(quorate_replica *replica);
 
 // Restores the backup file `path` into the `directory` set in `options`, which must be empty, and
@@ -953,9 +955,9 @@ quorate_code quorate_set_command_bytes_max(const quorate_queue *queue,
                                            size_t bytes,
                                            uint64_t user_data);
 
-// Takes a checkpoint of an in-memory state now, and completes when it is durable. If you have set
-// `checkpoint_format`, the replicas then compare their states, and the status reports any
-// difference. By default there is no timeout. `value` is the checkpoint's slot.
+// Takes a checkpoint of an in-memory state now, and completes when it is durable. The replicas
+// then compare their states, and the status reports any difference. By default there is no
+// timeout. `value` is the checkpoint's slot.
 quorate_code quorate_checkpoint(const quorate_queue *queue, uint64_t user_data);
 
 // Replaces this replica's state with a peer's, if the status reports that it has diverged.

@@ -118,8 +118,8 @@ public:
     // that function, so it must own a copy of everything that it reads.
     virtual Save freeze() const = 0;
     virtual void restore(quorate_reader *input, uint32_t version) = 0;
-    // A nonzero number lets the replicas compare their states. Read quorate_machine's comment on
-    // this field first, because it is a promise about `save`.
+    // A nonzero number promises that `save` writes equal bytes for equal states. Read
+    // quorate_machine's comment on this field first.
     virtual uint32_t checkpoint_format() const { return 0; }
 };
 

@@ -104,14 +104,14 @@ pub struct Machine {
     pub restore:
         Option<unsafe extern "C" fn(state: *mut c_void, input: &mut Reader, version: u32) -> c_int>,
 
-    /// In memory, optional: a nonzero number lets the replicas compare their entire states whenever
-    /// the leader takes a checkpoint, and after quorate_checkpoint(). Without it, a divergence is
-    /// only detected once it affects a reply.
+    /// In memory, optional: the replicas compare their entire states whenever the leader takes a
+    /// checkpoint, and after quorate_checkpoint(). With 0, a replica in the minority takes a peer's
+    /// state, and comparing ends if the bytes still differ.
     ///
-    /// You promise that `save` writes equal bytes for equal states on every replica with the same
-    /// number, even after `restore`. Beware of padding, pointers and the order of hash tables,
-    /// because a replica whose bytes differ from the majority's stops serving. Change the number
-    /// whenever you change the encoding.
+    /// With any other number, you promise that `save` writes equal bytes for equal states on every
+    /// replica with the same number, even after `restore`. Beware of padding, pointers and the
+    /// order of hash tables, because a replica whose bytes differ from the majority's stops
+    /// serving. Change the number whenever you change the encoding.
     pub checkpoint_format: u32,
 
     /// On disk: a directory for temporary snapshots, which no other replica uses. It must be on

@@ -257,6 +257,8 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// request_timeout             5s      See quorate_queue_set_timeout().
 /// execution_grace             0s      How long one command or query may run without that time
 ///                                     counting toward the timeouts of requests.
+/// timers.stop_timeout         5s      How long quorate_stop() may take to hand over the leadership
+///                                     and to take a checkpoint.
 /// heartbeat_interval          25ms    At most a third of election_timeout.
 /// election_timeout            200ms   An election starts after one to two times this much silence.
 /// campaign_delay_max          0s      The longest random delay before an election, when the

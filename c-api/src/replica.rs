@@ -50,9 +50,9 @@ pub unsafe extern "C" fn quorate_start(
     })
 }
 
-/// Stops and frees the replica. It waits for running callbacks, and the state machine is never
-/// called after it returns. The replica's queues stay valid, and their outstanding requests
-/// complete with an error.
+/// Stops and frees the replica. It hands over the leadership, takes a checkpoint and waits for
+/// running callbacks, and the state machine is never called after it returns. The replica's queues
+/// stay valid, and their outstanding requests complete, if need be with an error.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_stop(replica: *mut Replica) -> Code {
     entry(|| {

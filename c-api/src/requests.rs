@@ -317,9 +317,9 @@ pub extern "C" fn quorate_set_command_bytes_max(
     submit(queue, user_data, |handle| with_value(handle.set_command_bytes_max(bytes), |()| 0))
 }
 
-/// Takes a checkpoint of an in-memory state now, and completes when it is durable. If you have set
-/// `checkpoint_format`, the replicas then compare their states, and the status reports any
-/// difference. By default there is no timeout. `value` is the checkpoint's slot.
+/// Takes a checkpoint of an in-memory state now, and completes when it is durable. The replicas
+/// then compare their states, and the status reports any difference. By default there is no
+/// timeout. `value` is the checkpoint's slot.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_checkpoint(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.checkpoint(), |taken| taken.slot.0))

@@ -3,7 +3,7 @@
 //! record before it takes part in the protocol.
 
 use crate::{
-    Ballot, Configuration, Configurations, Incarnation, Member, NodeId, PROTOCOL_FIRST,
+    Ballot, Configuration, Configurations, Incarnation, Lineage, Member, NodeId, PROTOCOL_FIRST,
     PROTOCOL_NAMED_DATA, PROTOCOL_NEWEST, Slot,
 };
 use alloc::vec::Vec;
@@ -22,7 +22,8 @@ pub struct BootstrapRecord {
     pub configuration: Configuration,
     /// The cluster from which this one was recovered after a permanent quorum loss (rule N7).
     pub recovered_from: Option<LostCluster>,
-    /// The clusters that were lost before that one, newest first. Only format 3 holds them.
+    /// The other clusters that this one has replaced, newest first, including the one that a
+    /// restored backup was taken from. Only format 3 holds them.
     pub lost_earlier: Vec<u64>,
     /// The backup that the cluster was restored from (rule N8), or `None` if it started empty.
     pub origin: Option<Origin>,
@@ -82,7 +83,7 @@ pub struct Origin {
 /// The flags in the first byte of a record.
 const RECOVERED: u8 = 1;
 const RESTORED: u8 = 2;
-const RECOVERED_AGAIN: u8 = 4;
+const HAS_EARLIER: u8 = 4;
 
 /// The number of earlier clusters that a record remembers.
 const LOST_EARLIER_MAX: usize = 32;
@@ -96,12 +97,12 @@ impl BootstrapRecord {
     /// cluster's first versions can read it. Little endian:
     ///
     /// ```text
-    /// 1 + flags u8 (1: recovered, 2: restored, 4: recovered again)
+    /// 1 + flags u8 (1: recovered, 2: restored, 4: earlier clusters)
     /// format u8 (3, or 0 for formats 1 and 2), count u16, cluster u64
     /// application version u32               (from format 2)
     /// protocol version u16                  (from format 3)
     /// lost cluster u64, certain u64, last u64, round u64, node u16    (only if recovered)
-    /// count u8, and as many clusters u64    (only if recovered again, from format 3)
+    /// count u8, and as many clusters u64    (only with earlier clusters, from format 3)
     /// slot u64, digest u64, protocol u16    (only if restored)
     /// node u16, incarnation u64             for each voter
     /// ```
@@ -115,7 +116,7 @@ impl BootstrapRecord {
         let earlier = &self.lost_earlier[..self.lost_earlier.len().min(earlier_max)];
         let flags = self.recovered_from.map_or(0, |_| RECOVERED)
             | self.origin.map_or(0, |_| RESTORED)
-            | earlier.first().map_or(0, |_| RECOVERED_AGAIN);
+            | earlier.first().map_or(0, |_| HAS_EARLIER);
         out.put_u8(1 + flags);
         out.put_u8(if has_protocol { FORMAT } else { FORMAT_UNNUMBERED });
         out.put_u16_le(self.configuration.voters.len() as u16);
@@ -155,7 +156,7 @@ impl BootstrapRecord {
             return None;
         }
         let flags = bytes.get_u8().checked_sub(1);
-        let flags = flags.filter(|flags| *flags <= RECOVERED | RESTORED | RECOVERED_AGAIN)?;
+        let flags = flags.filter(|flags| *flags <= RECOVERED | RESTORED | HAS_EARLIER)?;
         let format = bytes.get_u8();
         let count = usize::from(bytes.get_u16_le());
         let cluster = bytes.get_u64_le();
@@ -184,7 +185,7 @@ impl BootstrapRecord {
                 },
             }),
         };
-        let earlier = match flags & RECOVERED_AGAIN {
+        let earlier = match flags & HAS_EARLIER {
             0 => 0,
             _ => Some(usize::from(bytes.try_get_u8().ok()?))
                 .filter(|count| format == FORMAT && (1..=LOST_EARLIER_MAX).contains(count))?,
@@ -230,9 +231,20 @@ impl BootstrapRecord {
         self.recovered_from.map(|lost| lost.cluster)
     }
 
-    /// The IDs of all clusters that this one has replaced by recoveries, newest first.
+    /// The IDs of all clusters that this one has replaced, newest first.
     pub fn lost_clusters(&self) -> impl DoubleEndedIterator<Item = u64> {
         self.lost_cluster().into_iter().chain(self.lost_earlier.iter().copied())
+    }
+
+    /// Where the cluster comes from. The record does not say how old it is.
+    #[must_use]
+    pub fn lineage(&self) -> Lineage {
+        Lineage {
+            cluster: self.cluster,
+            predecessors: self.lost_clusters().collect(),
+            is_restored: self.origin.is_some() && self.recovered_from.is_none(),
+            round: 0,
+        }
     }
 
     /// The slot after which the cluster's log begins, and the configuration in force at that point.

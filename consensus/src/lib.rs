@@ -79,6 +79,7 @@ mod configuration;
 pub mod contract;
 mod fence;
 pub mod flow;
+mod lineage;
 mod message;
 mod paxos;
 mod payload;
@@ -98,6 +99,7 @@ pub use acceptor::{Persist, PersistNumber};
 pub use bootstrap_record::{BootstrapRecord, LostCluster, Origin};
 pub use buggify::Buggify;
 pub use configuration::{Address, Configuration, ConfigurationError, Configurations, Member};
+pub use lineage::Lineage;
 pub use message::{Accept, Message, Row, RowFlags, Run, SourceState};
 pub use paxos::{
     ActivationError, Change, Decision, Gap, LATE_SLOTS, Lag, LogRead, MemberChange, Notice, Paxos,

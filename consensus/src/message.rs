@@ -443,6 +443,8 @@ pub enum Message {
         incarnation: Incarnation,
         /// The backup that was restored into the sender's directory, if any.
         origin: Option<Origin>,
+        /// The cluster that this backup was taken from, or 0.
+        source: u64,
         /// The newest protocol version that the sender supports.
         protocol: u16,
         /// Identifies the sender's application (rule V7).
@@ -469,6 +471,8 @@ pub enum Message {
         /// `host:port`, in UTF-8.
         address: Bytes,
     },
+    /// Tells a replica that may belong to another cluster where the sender's comes from (rule N11).
+    Lineage(crate::Lineage),
     /// The sender refuses this link, and gives a reason for the operator.
     Goodbye {
         /// The expected receiver.

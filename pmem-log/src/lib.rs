@@ -86,7 +86,7 @@ pub use boot::Boot;
 pub use checkpoint::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BlockEncoder, BlockSink, BlockStream, Checkpoint,
     CheckpointError, CheckpointId, CheckpointReader, CheckpointReceiver, CheckpointStore,
-    CheckpointWriter, Finished, checkpoint_disk_bytes_max,
+    CheckpointWriter, Finished, REPLACED_BACKUP, checkpoint_disk_bytes_max,
 };
 pub use error::{Fault, LogError, OpenError};
 pub use format::{FORMAT_NEWEST, FORMAT_OLDEST};

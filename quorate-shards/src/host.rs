@@ -171,8 +171,8 @@ impl Host {
         self.listener.as_ref().map(Listener::address)
     }
 
-    /// Stops this host's replica of a shard and notifies its peers. Requests that are still in
-    /// flight fail.
+    /// Stops this host's replica of a shard in the background, as [`quorate::Replica::stop`] does,
+    /// and notifies its peers.
     ///
     /// The log is kept, so you can open the shard again once [`Handle::is_stopped`] returns `true`.
     /// That doesn't happen until the state machine has returned from its current call. If you have

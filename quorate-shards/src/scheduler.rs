@@ -89,6 +89,7 @@ struct Shard {
 enum Order {
     Run(ShardId, Box<Hosted>, Arc<ShardWaker>),
     Stop(ShardId),
+    StopAll,
 }
 
 /// The shards of one process, without the threads that drive them.
@@ -113,7 +114,8 @@ pub struct Scheduler {
     /// The threads that drop shards; `None` in the simulator.
     closing: Option<Vec<Background>>,
     now: Nanos,
-    stopping: Arc<AtomicBool>,
+    /// Whether the scheduler ends with its last shard.
+    is_ending: bool,
 }
 
 /// Adds shards to a [`Scheduler`] and stops them, from any thread.
@@ -123,7 +125,6 @@ pub struct Control {
     ready: Arc<Ready>,
     orders: Sender<Order>,
     wakers: Mutex<BTreeMap<ShardId, Arc<ShardWaker>>>,
-    stopping: Arc<AtomicBool>,
 }
 
 impl std::fmt::Debug for Ready {
@@ -191,7 +192,7 @@ impl Control {
 
     /// Asks all shards to stop.
     pub fn stop(&self) {
-        self.stopping.store(true, Ordering::Release);
+        let _ = self.orders.send(Order::StopAll);
         self.ready.multiplexer.wake();
     }
 
@@ -210,8 +211,9 @@ impl Replicas for Scheduler {
         self.now = clock.now;
         // When the standby thread takes over, the main thread's iteration is still open. Finish it.
         self.end_shards();
-        self.process_orders();
         let received = self.multiplexer.poll(clock.now);
+        // The poll may have consumed an order's wake-up.
+        self.process_orders();
 
         // Collect all wake-ups before starting any shard, so that each shard sees whatever woke it.
         // Shards that become ready in the meantime run in the next iteration, after we have polled
@@ -278,7 +280,7 @@ impl Replicas for Scheduler {
 
     fn park(&mut self, timeout: Duration, interrupted: &dyn Fn() -> bool) {
         self.ready.parking.announce();
-        if !self.has_ready_shards() && !self.is_stopping() && !interrupted() {
+        if !self.has_ready_shards() && !interrupted() {
             self.multiplexer.park(timeout);
         }
         self.ready.parking.end();
@@ -289,16 +291,11 @@ impl Replicas for Scheduler {
     }
 
     fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Acquire)
+        self.is_ending && self.shards.is_empty()
     }
 
     fn stop(&mut self) {
-        let closing = self.closing.take().unwrap_or_default();
-        self.process_orders();
-        while let Some((&id, _)) = self.shards.first_key_value() {
-            self.stop_shard(id);
-        }
-        for thread in closing {
+        for thread in self.closing.take().unwrap_or_default() {
             thread.join();
         }
         self.multiplexer.flush();
@@ -317,7 +314,6 @@ impl Scheduler {
         });
         let (orders, receiver) = channel();
         multiplexer.drive();
-        let stopping = Arc::new(AtomicBool::new(false));
         let scheduler = Self {
             multiplexer: multiplexer.clone(),
             ready: Arc::clone(&ready),
@@ -330,9 +326,9 @@ impl Scheduler {
             ended: None,
             closing: None,
             now: Nanos(0),
-            stopping: Arc::clone(&stopping),
+            is_ending: false,
         };
-        (scheduler, Control { multiplexer, ready, orders, wakers: Mutex::default(), stopping })
+        (scheduler, Control { multiplexer, ready, orders, wakers: Mutex::default() })
     }
 
     /// From now on, drop each stopped shard on a separate thread.
@@ -363,7 +359,11 @@ impl Scheduler {
                     self.timers.insert((due, id));
                     self.shards.insert(id, Shard { replica, waker, due, in_turn: false });
                 }
-                Order::Stop(id) => self.stop_shard(id),
+                Order::Stop(id) => self.node(id).into_iter().for_each(Node::request_stop),
+                Order::StopAll => {
+                    self.is_ending = true;
+                    self.shards.values().for_each(|shard| shard.replica.node().request_stop());
+                }
             }
         }
     }
@@ -409,7 +409,8 @@ impl Scheduler {
         let (Some(turn), Some(shard)) = (turn, self.shards.get_mut(&id)) else { return true };
         shard.in_turn = false;
         if shard.replica.is_stopping() {
-            self.stop_shard(id);
+            self.with_node(id, Hosted::stop);
+            self.remove_shard(id);
             return true;
         }
 
@@ -426,11 +427,6 @@ impl Scheduler {
     fn drop_shard(&mut self, id: ShardId) {
         tracing::error!(shard = %id, "the shard panicked and has been stopped on this host; the other shards keep running. \
              Open it again to restart it");
-        self.remove_shard(id);
-    }
-
-    fn stop_shard(&mut self, id: ShardId) {
-        self.with_node(id, Hosted::stop);
         self.remove_shard(id);
     }
 

@@ -5,6 +5,7 @@
 mod builder;
 mod clients;
 mod directories;
+mod disasters;
 mod hosts;
 mod logs;
 mod members;

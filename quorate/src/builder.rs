@@ -222,10 +222,12 @@ impl Replica {
         self.handle().ready()
     }
 
-    /// Stops the replica. Requests that are still in flight fail.
+    /// Stops the replica. A leader first hands over, and then requests that are still in flight
+    /// fail. The replica takes a checkpoint, so that its next start replays no command.
     ///
-    /// This blocks until the state machine has returned from its current call and has been dropped.
-    /// In async code, use [`Replica::shutdown`] instead.
+    /// This blocks for up to [`NodeOptions::stop_timeout`], and until the state machine has
+    /// returned from its current call and has been dropped. In async code, use
+    /// [`Replica::shutdown`] instead.
     pub fn stop(mut self) {
         self.runner.stop();
     }

@@ -21,9 +21,11 @@ mod optional_methods;
 mod panic;
 mod passive;
 mod recovery;
+mod replacements;
 #[cfg(feature = "typed")]
 mod replay;
 mod sessions;
+mod stops;
 mod storage;
 mod tcp;
 #[cfg(feature = "tls")]

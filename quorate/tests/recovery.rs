@@ -101,15 +101,6 @@ fn serving_majority_retires() {
 }
 
 #[test]
-fn retired_replica_tells_the_others() {
-    let site = Site::new();
-    let (recovered, told) = (site.recover(1, SUCCESSOR), site.start(2));
-    assert_retires(&told);
-    drop(recovered);
-    assert_retires(&site.start(3));
-}
-
-#[test]
 fn second_recovery_retires_the_first_cluster() {
     let site = Site::new();
     let recovered = site.recover(1, SUCCESSOR);

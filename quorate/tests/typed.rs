@@ -85,7 +85,7 @@ fn three_replicas_execute_typed_commands_and_restart_from_a_checkpoint() {
 
     let replicas: Vec<_> = start().collect();
     assert_eq!(sum::<1>(&replicas[2]).execute(&Command::Add(1)).wait().unwrap(), 22);
-    assert_eq!(replicas[2].status().checkpoints.newest_slot, taken.slot);
+    assert!(replicas[2].status().checkpoints.newest_slot >= taken.slot);
 }
 
 #[test]

@@ -74,6 +74,14 @@ impl Site {
         replica
     }
 
+    /// Creates the cluster with a release that only has version 1, and then starts `versions`.
+    fn upgraded<const N: usize>(&self, versions: RangeInclusive<u32>) -> [Replica; N] {
+        let first: [Replica; N] = std::array::from_fn(|at| self.start(at as u16 + 1, 1..=1));
+        assert!(first.iter().all(|replica| active(replica) == 1));
+        drop(first);
+        std::array::from_fn(|at| self.start(at as u16 + 1, versions.clone()))
+    }
+
     fn add_learner(&self, leader: &Replica, node: u16) {
         let peer = self.addresses[usize::from(node) - 1].clone();
         let learner = MemberChange::Learner(Address { node: node.into(), peer, client: "".into() });
@@ -120,7 +128,7 @@ fn assert_refused(started: Result<Replica, StartError>, version: u32) {
 #[test]
 fn activation_needs_every_member() {
     let site = Site::new(2);
-    let voters = [1, 2].map(|node| site.start(node, 1..=2));
+    let voters = site.upgraded::<2>(1..=2);
     let learner = site.start(3, 1..=1);
     assert_eq!(active(&voters[0]), 1);
     site.add_learner(&voters[0], 3);
@@ -151,7 +159,7 @@ fn activation_needs_every_member() {
 #[test]
 fn version_never_decreases() {
     let site = Site::new(1);
-    let replica = site.start(1, 1..=3);
+    let [replica] = site.upgraded(1..=3);
     activate(&replica, 3).unwrap();
     activate(&replica, 3).unwrap();
     assert_eq!(activate(&replica, 2), Err(Failure::Rejected(Reason::NewerVersionActive(3))));
@@ -159,15 +167,15 @@ fn version_never_decreases() {
 
     drop(replica);
     assert_refused(site.builder(1).start(Release(1..=2)), 3);
-    let mut replay = Replay::open(&site.path(1), Release(1..=2), Target::End).unwrap();
-    let error = replay.run(&mut |_| {}).unwrap_err().to_string();
+    let replay = Replay::open(&site.path(1), Release(1..=2), Target::End);
+    let error = replay.and_then(|mut it| it.run(&mut |_| {})).unwrap_err().to_string();
     assert!(error.contains("version 3 is required"), "{error}");
 }
 
 #[test]
 fn old_release_cannot_join() {
     let site = Site::new(1);
-    let leader = site.start(1, 1..=2);
+    let [leader] = site.upgraded(1..=2);
     activate(&leader, 2).unwrap();
 
     let from_log = site.start(2, 1..=1);
@@ -197,18 +205,14 @@ fn old_release_cannot_join() {
 #[test]
 fn old_version_can_be_dropped() {
     let site = Site::new(1);
-    let replica = site.start(1, 1..=2);
-    assert_eq!(active(&replica), 1);
-    activate(&replica, 2).unwrap();
+    let crashing = || site.builder(1).adjust(|options| options.stop_timeout = Duration::ZERO);
+    assert_eq!(active(&crashing().start(Release(1..=1)).inspect(crate::init).unwrap()), 1);
+    activate(&crashing().start(Release(1..=2)).unwrap(), 2).unwrap();
 
     // Without a checkpoint, the replica would have to replay commands from version 1.
-    drop(replica);
     assert_needs(&site.start(1, 2..=3), 1);
 
-    let replica = site.start(1, 1..=2);
-    replica.ready().wait().unwrap();
-    replica.handle().checkpoint().wait().unwrap();
-    drop(replica);
+    site.start(1, 1..=2).ready().wait().unwrap();
     assert_refused(site.builder(1).start(Release(3..=3)), 2);
     assert_eq!(active(&site.start(1, 2..=3)), 2);
 }
@@ -216,8 +220,7 @@ fn old_version_can_be_dropped() {
 #[test]
 fn new_member_skips_dropped_versions() {
     let site = Site::new(1);
-    let leader = site.start(1, 1..=2);
-    assert_eq!(active(&leader), 1);
+    let [leader] = site.upgraded(1..=2);
 
     // This one joins before there is any state that it could run.
     let early = site.start(2, 2..=2);
@@ -233,16 +236,28 @@ fn new_member_skips_dropped_versions() {
 }
 
 #[test]
-fn new_cluster_starts_at_the_oldest() {
+fn new_cluster_starts_at_the_newest_common_version() {
+    let site = Site::new(2);
+    let replicas = [site.start(1, 1..=4), site.start(2, 2..=3)];
+    assert_eq!(replicas.each_ref().map(active), [3, 3]);
+}
+
+#[test]
+fn old_release_reports_a_newer_first_version() {
     let site = Site::new(1);
-    assert_eq!(active(&site.start(1, 3..=4)), 3);
-    assert_eq!(active(&site.start(1, 1..=4)), 3);
+    let leader = site.start(1, 1..=2);
+    assert_eq!(active(&leader), 2);
+    let old = site.start(2, 1..=1);
+    site.add_learner(&leader, 2);
+    assert_needs(&old, 2);
+    drop(old);
+    assert_eq!(active(&site.start(2, 1..=2)), 2);
 }
 
 #[test]
 fn backup_keeps_the_version() {
     let source = Site::new(1);
-    let replica = source.start(1, 1..=3);
+    let [replica] = source.upgraded(1..=3);
     activate(&replica, 2).unwrap();
     let mut backup = Vec::new();
     replica.handle().backup(&mut backup).unwrap();

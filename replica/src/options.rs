@@ -4,9 +4,7 @@ use crate::state::guard::guard;
 use crate::state::state_machine::{CommandFilter, Describer};
 use quorate_consensus::buggify::Buggify;
 use quorate_consensus::trace::Trace;
-use quorate_consensus::{
-    Address, Incarnation, Nanos, NodeId, PROTOCOL_NEWEST, Settings, Slot,
-};
+use quorate_consensus::{Address, Incarnation, Nanos, NodeId, PROTOCOL_NEWEST, Settings, Slot};
 use quorate_pmem_log::Durability;
 use quorate_transport::codec::MESSAGE_BYTES_MAX;
 use quorate_transport::ring::is_ring_length;
@@ -93,6 +91,10 @@ pub struct NodeOptions {
     /// commands can take longer than the request timeout and their callers need the reply. Default:
     /// zero.
     pub execution_grace: Duration,
+    /// How long a stop may spend on handing over the leadership and taking a checkpoint. With that
+    /// checkpoint, the next start replays no command, so another release cannot change a result.
+    /// Zero stops at once, as a crash does. Default: 5 s.
+    pub stop_timeout: Duration,
     /// The maximum size of a submission in a **new** cluster. From 64 bytes to below 32 MiB. The
     /// first leader's value applies to all replicas, and you can change it later with
     /// [`crate::Handle::set_command_bytes_max`]. Default: 8.25 MiB.
@@ -399,6 +401,7 @@ impl Default for NodeOptions {
             readmit: None,
             request_timeout: Duration::from_secs(5),
             execution_grace: Duration::ZERO,
+            stop_timeout: Duration::from_secs(5),
             command_bytes_max: COMMAND_BYTES_MAX,
             ring_bytes: 16 << 20,
             checkpoint_log_bytes: 256 << 20,

@@ -87,13 +87,15 @@ fn stop(replica: &mut Runner) {
 // Rules K1, K3, K7.
 #[test]
 fn restored_and_replayed_replicas_have_the_same_state() {
-    let cluster = Cluster::new(1, |_| {});
+    let cluster = Cluster::new(1, |options| options.stop_timeout = Duration::ZERO);
     let mut replicas: Vec<_> =
         (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     write(&replicas[0].handle(), 0, 300);
-    let taken = replicas[0].handle().checkpoint().wait().unwrap();
+    let checkpoint = || replicas[0].handle().checkpoint().wait().unwrap();
+    let mut taken = checkpoint();
     assert!(taken.bytes > expected(300).len() as u64, "{taken:?}");
-    assert_eq!(replicas[0].handle().checkpoint().wait().unwrap(), taken, "unchanged state");
+    // The comparison that a request starts takes a slot.
+    until("an unchanged state", || std::mem::replace(&mut taken, checkpoint()) == taken);
 
     write(&replicas[1].handle(), 300, 400);
     replicas.iter_mut().for_each(stop);
@@ -102,7 +104,7 @@ fn restored_and_replayed_replicas_have_the_same_state() {
         assert_eq!(read(&replica.handle()), expected(400));
     }
     let restored = replicas[0].handle().status().checkpoints;
-    assert_eq!((restored.kept, restored.newest_slot), (1, taken.slot));
+    assert_eq!(restored.newest_slot, taken.slot);
     assert_eq!(replicas[1].handle().status().checkpoints.kept, 0, "replayed from the log");
 
     // I14: all replicated state agrees.

@@ -8,6 +8,7 @@ use quorate_rig::until;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 /// Counts its commands. While `is_broken` is set, `restore` fails halfway.
 #[derive(Default)]
@@ -55,6 +56,8 @@ fn with_failing_restore() -> ([Runner; 3], Arc<AtomicBool>, Cluster) {
     let cluster = Cluster::new(1, |options| {
         options.checkpoint_log_bytes = 64 << 10;
         options.checkpoints_kept = 1;
+        // The last replica must have no checkpoint of its own.
+        options.stop_timeout = Duration::ZERO;
         options.unstable.slow_writes_for_catch_up = false;
     });
     let mut replicas = [1, 2, 3].map(|node| cluster.start(node, Counter::default()));

@@ -83,6 +83,7 @@ impl Trio {
         let mut trio = Self { driven, intruder, ring, data_epoch: None, record: None };
         trio.within(MANY_TURNS, "bootstrapped, and the channels up", |trio| {
             trio.send(&Message::Fresh {
+                source: 0,
                 incarnation: Incarnation(103),
                 origin: None,
                 protocol: 3,

@@ -16,7 +16,7 @@ use crate::setup::tasks::Tasks;
 use crate::stream::{self, Endpoint, EndpointOptions};
 use crate::{RdmaOptions, StartError, Statistics};
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::NodeId;
+use quorate_consensus::{Incarnation, NodeId};
 use quorate_ffi::verbs::Library;
 use quorate_transport::{
     BufferPool, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
@@ -640,6 +640,11 @@ impl Transport for RdmaTransport {
 
     fn announce_recovery(&mut self, lost: u64, successor: u64) -> bool {
         self.tcp.announce_recovery(lost, successor)
+    }
+
+    fn is_at_address(&mut self, peer: NodeId, epoch: Incarnation) -> bool {
+        self.full_poll = true;
+        self.tcp.is_at_address(peer, epoch)
     }
 
     fn advertise(&mut self, address: &str) {

@@ -40,6 +40,8 @@ pub(crate) struct Peer {
     /// The address from this transport's options. We try it too, because the peer may have moved
     /// while there was no leader to replicate its new address.
     configured: String,
+    /// The process that last answered at one of these addresses.
+    pub(crate) listener: Option<u64>,
     /// In the order of [`CHANNELS`].
     pub(crate) channels: [ChannelSlot; 2],
     pub(crate) reconnects: u64,
@@ -57,7 +59,7 @@ pub(crate) fn host(address: &str) -> String {
 
 #[derive(Debug)]
 pub(crate) struct ChannelSlot {
-    /// Identifies the events of the newest stream or connection attempt.
+    /// Identifies the events of the connection. A dial always has the token of its channel.
     pub(crate) token: Token,
     pub(crate) connection: Option<Connection>,
     /// A connection that has completed its handshake. The channel comes up at the start of the next
@@ -88,6 +90,15 @@ pub(crate) enum Dial {
 }
 
 impl Dial {
+    /// Called when the stream or the connector may have made progress.
+    pub(crate) fn on_progress(&mut self) {
+        match self {
+            Self::Requested(at) => *at = Instant::now(),
+            Self::Connecting { greeting, .. } | Self::Greeting(greeting) => greeting.ready = true,
+            Self::Idle | Self::Waiting(_) => {}
+        }
+    }
+
     /// Returns when the next timer is due.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         match self {
@@ -128,7 +139,7 @@ impl ChannelSlot {
     }
 
     /// Returns the peer's stream if it is connected from a process other than `process`.
-    fn other_process(&self, process: u64) -> Option<&dyn ByteStream> {
+    pub(crate) fn other_process(&self, process: u64) -> Option<&dyn ByteStream> {
         let connection = self.connection.as_ref().filter(|connection| connection.is_open());
         let connected = connection.map(|connection| (&connection.stream, connection.process));
         let ready = self.ready.as_ref().map(|ready| (&ready.stream, ready.process));
@@ -148,6 +159,7 @@ impl Peer {
             id,
             address,
             configured,
+            listener: None,
             channels: [
                 ChannelSlot::new(tokens::of_channel(id, Channel::Control)),
                 ChannelSlot::new(tokens::of_channel(id, Channel::Data)),
@@ -190,12 +202,13 @@ impl Peer {
 
     /// Rejects a second process that uses this peer's ID. Otherwise the two processes would keep
     /// replacing each other's connections forever. A restarted peer is not locked out, because its
-    /// old connections are closed by its kernel or time out.
+    /// old connections are closed by its kernel or time out. Nor is the process at the peer's
+    /// address, if a copy of it has connected first.
     ///
     /// The error includes the first process's address only if the recipient `is_trusted`.
     pub(crate) fn check_process(&self, process: u64, is_trusted: bool) -> Result<(), LinkError> {
         let other = self.channels.iter().find_map(|slot| slot.other_process(process));
-        other.map_or(Ok(()), |stream| {
+        other.filter(|_| self.listener != Some(process)).map_or(Ok(()), |stream| {
             let place = match stream.remote_address() {
                 Some(address) if is_trusted => format!(", at {address}"),
                 _ => String::new(),

@@ -58,9 +58,10 @@ pub(crate) enum LinkError {
     )]
     NoCertificate,
     #[error(
-        "cluster {lost:016x} lost its majority and was recovered as cluster {successor:016x}, but \
-         replica {node} still has the old data: move its directory aside, start it with an empty \
-         one, then add it as a member"
+        "cluster {lost:016x} was recovered or restored as cluster {successor:016x}, but replica \
+         {node} still has the old data. If the new cluster is only a copy, remove the old one's \
+         addresses from its configuration. Otherwise move that replica's directory aside, start it \
+         with an empty one, then add it as a member"
     )]
     RecoveredCluster { node: NodeId, lost: u64, successor: u64 },
     #[error(

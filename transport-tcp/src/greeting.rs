@@ -29,8 +29,12 @@ pub(crate) struct Greeting {
     pub(crate) address: String,
     /// What the peer's first greeting says about lost clusters.
     pub(crate) recoveries: Recoveries,
+    /// The process at the other end, once it has sent a greeting or a rejection.
+    pub(crate) process: Option<u64>,
     /// The extension of our first greeting, until that is queued.
-    extension: Vec<u8>,
+    pub(crate) extension: Vec<u8>,
+    /// Whether we only complete the handshake so that the peer can trust that extension.
+    pub(crate) is_refusal: bool,
     received: Vec<u8>,
     /// The dialer's first greeting and the listener's answer, exactly as they were sent.
     opening: Vec<u8>,
@@ -38,7 +42,7 @@ pub(crate) struct Greeting {
 }
 
 impl Greeting {
-    pub(crate) fn new(stream: Stream, deadline: Instant, nonce: u64, known: &Recoveries) -> Self {
+    pub(crate) fn new(stream: Stream, deadline: Instant, nonce: u64, extension: Vec<u8>) -> Self {
         Self {
             stream,
             deadline,
@@ -48,7 +52,9 @@ impl Greeting {
             unsent: Vec::new(),
             address: String::new(),
             recoveries: Recoveries::default(),
-            extension: known.encode(),
+            process: None,
+            extension,
+            is_refusal: false,
             received: Vec::with_capacity(HELLO_BYTES),
             opening: Vec::new(),
             has_begun_proofs: false,
@@ -112,6 +118,7 @@ impl Greeting {
                 let text_end = wanted + usize::from(hello.rejection.unwrap_or(hello.address_bytes));
                 wanted = text_end + usize::from(hello.extension_bytes);
                 if self.received.len() == wanted {
+                    self.process = Some(hello.process);
                     let text = printable(&self.received[HELLO_BYTES..text_end]);
                     if hello.rejection.is_some() {
                         return Err(LinkError::RejectedByPeer { id: hello.from, text });
@@ -123,7 +130,7 @@ impl Greeting {
                     if !self.has_begun_proofs {
                         self.opening.extend_from_slice(&self.received);
                         let extension = &self.received[text_end..];
-                        self.recoveries = Recoveries::decode(extension).unwrap_or_default();
+                        self.recoveries = Recoveries::decode(extension);
                     }
                     self.received.clear();
                     return Ok(Some(hello));

@@ -7,7 +7,8 @@
 //! A replica that has lost its disk may no longer know its peers, so it would never dial the ones
 //! with lower IDs. To cover that case, the replica with the lower ID also dials while the data
 //! channel is down, only to tell the other one its ID and address. We call this a knock. A knock is
-//! always rejected, and neither end reports the rejection as an error.
+//! always rejected, and neither end reports the rejection as an error. The rejection also shows
+//! which process listens at the peer's address, which tells the peer from a copy of it.
 
 use crate::channel::{BACK_OFF_MAX, CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, host};
 use crate::connection::{Connection, Ready};
@@ -57,6 +58,16 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         let slot = self.peers[index].channel(Channel::Data);
         if is_wanted && slot.connection.is_none() && slot.ready.is_none() {
             slot.dial = Dial::Waiting(Instant::now() + delay);
+            self.unsettled = true;
+        }
+    }
+
+    /// Knocks once, even if the peer is connected, to learn which process is at its address.
+    pub(crate) fn find_listener(&mut self, index: usize) {
+        let is_wanted = self.local < self.peers[index].id && !self.address.is_empty();
+        let dial = &mut self.peers[index].channel(Channel::Data).dial;
+        if is_wanted && matches!(dial, Dial::Idle) {
+            *dial = Dial::Waiting(Instant::now());
             self.unsettled = true;
         }
     }
@@ -216,8 +227,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         stream.register(self.poller.readiness(token))?;
 
         let stream = self.secure(stream, None)?;
-        let greeting =
-            Greeting::new(stream, now + GREETING_TIMEOUT, new_nonce()?, &self.recoveries);
+        let greeting = Greeting::new(stream, now + GREETING_TIMEOUT, new_nonce()?, self.news());
         self.acceptor.pending.push(Pending { token, greeting, unproven: None });
         Ok(())
     }
@@ -274,7 +284,6 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             };
             let proof = secret.proof(key, End::Listener, &transcript);
             if let Some(reason) = self.lost_cluster(&pending.greeting, &opening) {
-                self.accept_recovery(&pending.greeting, &opening);
                 let _ = pending.greeting.send(&Hello { proof, ..sent }, "");
                 return Err(reason);
             }
@@ -296,12 +305,15 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             address_bytes: 0,
             extension_bytes: 0,
         };
+        if let Some(index) = self.peer_index(hello.from)
+            && self.peers[index].check_process(hello.process, false).is_err()
+        {
+            self.find_listener(index);
+            self.tell_duplicate_host(&mut pending.greeting, hello);
+        }
         let lost = self.lost_cluster(&pending.greeting, hello);
         if self.secret.is_none() {
             if let Some(reason) = lost {
-                if self.is_certified(hello, &pending.greeting.stream) {
-                    self.accept_recovery(&pending.greeting, hello);
-                }
                 let _ = pending.greeting.send(&reply, "");
                 return Err(reason);
             }
@@ -330,7 +342,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             && self.agree_on_version(hello).is_ok()
             && hello.to == self.local
             && hello.from != self.local
-            && self.check_cluster(hello.cluster).is_ok()
+            && self.check_cluster(greeting, hello.cluster).is_ok()
             && self.peer_index(hello.from).is_none()
     }
 
@@ -349,7 +361,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             self.events.push(Event::UnknownPeer { peer: hello.from, address });
         }
 
-        let checked = self.check_greeting(hello);
+        let checked = self.check_greeting(greeting, hello);
         if let Err(reason) = checked.and_then(|index| self.check_name(index, &greeting.stream)) {
             // The peer may already have closed the connection.
             let _ = greeting.send(&Hello { rejection: Some(0), ..reply }, &reason.to_string());
@@ -360,10 +372,20 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
     /// Assigns a connection to its channel.
     fn accept_peer(&mut self, pending: Pending, hello: &Hello) -> Result<(), LinkError> {
-        let index = self.check_greeting(hello)?;
+        let index = self.check_greeting(&pending.greeting, hello)?;
         let version = self.agree_on_version(hello)?;
         let Greeting { stream, unsent, nonce, .. } = pending.greeting;
 
+        for channel in CHANNELS {
+            if self.peers[index].channel(channel).other_process(hello.process).is_some() {
+                self.drop_channel(
+                    index,
+                    channel,
+                    "another process is at this peer's address",
+                    true,
+                );
+            }
+        }
         if self.peers[index].channel(hello.channel).connection.is_some() {
             self.drop_channel(
                 index,
@@ -385,14 +407,14 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     }
 
     /// Returns the index of the peer that sent the greeting, or the reason to reject it.
-    fn check_greeting(&self, hello: &Hello) -> Result<usize, LinkError> {
+    fn check_greeting(&self, greeting: &Greeting, hello: &Hello) -> Result<usize, LinkError> {
         self.agree_on_version(hello)?;
         if hello.to != self.local {
             return Err(LinkError::WrongReplica { local: self.local, to: hello.to });
         }
 
         // Checked first because it is the most specific reason.
-        self.check_cluster(hello.cluster)?;
+        self.check_cluster(greeting, hello.cluster)?;
         let index = self.peer_index(hello.from);
         let index = index.ok_or(LinkError::UnknownPeer { id: hello.from })?;
         if hello.from < self.local {
@@ -425,14 +447,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
     }
 
-    /// Whether a dialing peer has the certificate of a member, or needs none.
-    fn is_certified(&self, hello: &Hello, stream: &Stream) -> bool {
-        let index = self.peer_index(hello.from);
-        self.tls.is_none() || index.is_some_and(|index| self.check_name(index, stream).is_ok())
-    }
-
-    fn check_cluster(&self, theirs: u64) -> Result<(), LinkError> {
-        if theirs == 0 || self.cluster == 0 || theirs == self.cluster {
+    /// Two successors of one cluster may connect, so that their replicas can find out which of them
+    /// has to give way (rule N11).
+    fn check_cluster(&self, greeting: &Greeting, theirs: u64) -> Result<(), LinkError> {
+        let is_sibling = self.recoveries.is_sibling_of(&greeting.recoveries);
+        if theirs == 0 || self.cluster == 0 || theirs == self.cluster || is_sibling {
             return Ok(());
         }
         Err(LinkError::WrongCluster { theirs, ours: self.cluster })
@@ -479,7 +498,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 self.peers[index].note_failure(reason);
             }
             // Counting this as a failure makes the next attempt use the peer's next address.
-            self.peers[index].channel(channel).back_off(&mut self.random, None);
+            let slot = self.peers[index].channel(channel);
+            slot.back_off(&mut self.random, None);
+            slot.dial = Dial::Idle;
             return self.knock_later(index);
         }
         let peer = &mut self.peers[index];
@@ -503,8 +524,6 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         now: Instant,
     ) -> Result<Dial, LinkError> {
         let peer = self.peers[index].id;
-        // The channel's previous connection may have been an accepted one, with a different token.
-        self.peers[index].channel(channel).token = tokens::of_channel(peer, channel);
         let (address, failures) = self.peers[index].next_address(channel);
         if address.is_empty() {
             return Ok(Dial::Idle);
@@ -523,7 +542,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
         let nonce = new_nonce()?;
         let stream = self.secure(stream, Some(host(address)))?;
-        let mut greeting = Greeting::new(stream, now + CONNECT_TIMEOUT, nonce, &self.recoveries);
+        let mut greeting = Greeting::new(stream, now + CONNECT_TIMEOUT, nonce, self.news());
         let hello = Hello {
             versions: self.versions,
             channel,
@@ -560,6 +579,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
 
         let received = greeting.receive();
+        self.peers[index].listener = greeting.process.or(self.peers[index].listener);
         if received.is_err() && greeting.sent.is_some_and(|sent| sent.proof != NO_PROOF) {
             self.peers[index].channel(channel).failed_proofs += 1;
         }
@@ -570,7 +590,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             if !self.check_listener(&mut greeting, &hello)? {
                 return Ok(Dial::Greeting(greeting));
             }
-            self.accept_recovery(&greeting, &hello);
+            self.accept_recoveries(self.peers[index].id, &greeting);
             return Err(reason);
         }
 
@@ -582,7 +602,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             return Err(LinkError::UnexpectedReply { id });
         }
 
-        self.check_cluster(hello.cluster)?;
+        self.check_cluster(&greeting, hello.cluster)?;
         self.peers[index].check_process(hello.process, true)?;
         if !self.check_listener(&mut greeting, &hello)? {
             return Ok(Dial::Greeting(greeting));

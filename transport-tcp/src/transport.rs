@@ -1,6 +1,6 @@
 //! [`StreamTransport`], which implements the transport contract over byte streams.
 
-use crate::channel::{CHANNELS, Dial, Peer, channel_index};
+use crate::channel::{CHANNELS, Peer, channel_index};
 use crate::connection::Connection;
 use crate::greeting::Pending;
 use crate::queue::SEND_QUEUE_BYTES_MAX;
@@ -14,7 +14,7 @@ use crate::{
 use bytes::{Bytes, BytesMut};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
-use quorate_consensus::NodeId;
+use quorate_consensus::{Incarnation, NodeId};
 use quorate_transport::codec::MESSAGE_BYTES_MAX;
 use quorate_transport::integrity::Randomness;
 use quorate_transport::region::{LentMemory, RegionTable};
@@ -399,20 +399,23 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             return;
         }
 
-        let mut slots = self.peers.iter_mut().flat_map(|peer| &mut peer.channels);
-        let Some(slot) = slots.find(|slot| slot.token == token) else {
-            return self.pending_is_ready(token);
-        };
-        if let Some(connection) = &mut slot.connection {
-            connection.readable |= progress.readable;
-            connection.writable |= progress.writable;
-            connection.read_closed |= progress.closed;
+        for peer in &mut self.peers {
+            for (channel, slot) in CHANNELS.into_iter().zip(&mut peer.channels) {
+                if slot.token == token
+                    && let Some(connection) = &mut slot.connection
+                {
+                    connection.readable |= progress.readable;
+                    connection.writable |= progress.writable;
+                    connection.read_closed |= progress.closed;
+                    return;
+                }
+                // A knock may be in progress next to an accepted connection.
+                if token == tokens::of_channel(peer.id, channel) {
+                    return slot.dial.on_progress();
+                }
+            }
         }
-        match &mut slot.dial {
-            Dial::Requested(at) => *at = Instant::now(),
-            Dial::Connecting { greeting, .. } | Dial::Greeting(greeting) => greeting.ready = true,
-            Dial::Idle | Dial::Waiting(_) => {}
-        }
+        self.pending_is_ready(token);
     }
 
     fn poll_channel(&mut self, index: usize, channel: Channel, events: &mut Vec<Event>) {
@@ -538,6 +541,19 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
     fn announce_recovery(&mut self, lost: u64, successor: u64) -> bool {
         self.recoveries.add(lost, successor);
         true
+    }
+
+    fn is_at_address(&mut self, peer: NodeId, epoch: Incarnation) -> bool {
+        let Some(index) = self.peer_index(peer) else { return false };
+        let connection = self.peers[index].channel(Channel::Control).connection.as_ref();
+        let Some(process) = connection.filter(|it| it.epoch == epoch).map(|it| it.process) else {
+            return false;
+        };
+        let is_listener = self.peers[index].listener == Some(process);
+        if !is_listener {
+            self.find_listener(index);
+        }
+        is_listener
     }
 
     fn advertise(&mut self, address: &str) {

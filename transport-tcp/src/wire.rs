@@ -8,8 +8,7 @@ use quorate_transport::{Channel, RegionId, WireVersions};
 /// the sender's address and an extension, each of which may be empty.
 ///
 /// This layout is the same in every wire version, so that any two releases can compare their
-/// ranges. The extension begins with [`crate::recovery::Recoveries`]. A later release appends
-/// fields to it, which earlier ones skip.
+/// ranges. The extension holds [`crate::recovery::Recoveries`].
 pub(crate) const HELLO_BYTES: usize = 64;
 /// Length of the MAC that proves the sender knows the cluster's secret.
 pub(crate) const PROOF_BYTES: usize = 16;

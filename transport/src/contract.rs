@@ -157,12 +157,14 @@ pub enum Event {
         /// a replica.
         address: Option<String>,
     },
-    /// This replica's cluster was recovered as another one, so this replica must stop for good.
-    /// Only report this if the sender has authenticated as a peer would have to. See
-    /// [`Transport::announce_recovery`].
+    /// A cluster was replaced, so this replica must stop for good if it belongs to it. Only report
+    /// this if the sender listens at a peer's address, and has authenticated as a peer would have
+    /// to. See [`Transport::announce_recovery`].
     Recovered {
-        /// The replica that said so. It need not be a peer.
+        /// The peer at whose address the sender listens.
         peer: NodeId,
+        /// The ID of the old cluster.
+        lost: u64,
         /// The ID of the new cluster.
         successor: u64,
     },
@@ -602,11 +604,18 @@ pub trait Transport: Send {
 
     /// Adds `lost` to the clusters that `successor` has replaced. This replica may be in either.
     ///
-    /// Returns whether the transport's handshake gives the replicas of `lost` an
-    /// [`Event::Recovered`], even if they are not peers. Otherwise the caller adds them as peers,
-    /// and tells them itself.
+    /// Returns whether the transport's handshake gives a replica of `lost` that dials this one an
+    /// [`Event::Recovered`], even if they are not peers. Otherwise the caller adds it as a peer,
+    /// and tells it itself.
     fn announce_recovery(&mut self, _lost: u64, _successor: u64) -> bool {
         false
+    }
+
+    /// Whether this epoch of the control channel leads to the process that listens at `peer`'s
+    /// address. Implement this if a process elsewhere can connect under that ID, as a copy of the
+    /// peer would. If it takes time to find out, return `false`, and the caller asks again.
+    fn is_at_address(&mut self, _peer: NodeId, _epoch: Incarnation) -> bool {
+        true
     }
 
     /// Tells the transport this replica's address, once the replica belongs to a cluster.

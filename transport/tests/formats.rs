@@ -41,8 +41,8 @@ fn messages() -> Vec<Message> {
     let runs = vec![Run { first, last, ballot }];
     let request = |change| MembersRequest { configuration: 32, change: Box::new(change) };
     vec![
-        Fresh { incarnation, origin: None, protocol: 3, application: bytes() },
-        Fresh { incarnation, origin: Some(ORIGIN), protocol: 3, application: bytes() },
+        Fresh { incarnation, origin: None, source: 0, protocol: 3, application: bytes() },
+        Fresh { incarnation, origin: Some(ORIGIN), source: 0, protocol: 3, application: bytes() },
         Init { cluster: 32 },
         BootstrapRecord { data_channel: Incarnation(9), document: bytes(), application: bytes() },
         PreVote { ballot, commit_slot },
@@ -93,6 +93,13 @@ fn messages() -> Vec<Message> {
         SnapshotStatus { state: SourceState::Reading },
         SnapshotStatus { state: SourceState::Preparing { bytes: 32 } },
         SnapshotStatus { state: SourceState::Unavailable },
+        Fresh { incarnation, origin: Some(ORIGIN), source: 34, protocol: 3, application: bytes() },
+        Lineage(quorate_consensus::Lineage {
+            cluster: 35,
+            predecessors: vec![36, 37],
+            is_restored: true,
+            round: 38,
+        }),
     ]
 }
 

@@ -259,6 +259,14 @@ impl Paxos {
         self.leadership_transfer().set_leader_eligible(may_lead);
     }
 
+    /// Sets whether this replica has a fault that makes any other a better leader. It still
+    /// campaigns, but hands over leadership as soon as it has a successor (rule E8).
+    pub fn set_unfit(&mut self, is_unfit: bool) {
+        if core::mem::replace(&mut self.state.eligibility.is_unfit, is_unfit) != is_unfit {
+            self.timers.leave_quiescence(&mut self.state);
+        }
+    }
+
     /// Reports whether the state machine is busy executing something, and if so, how long this
     /// leader may lag behind a possible successor. Large commands are equally slow on all replicas,
     /// so switching leaders would not help.

@@ -224,9 +224,8 @@ impl LeadershipTransfer<'_> {
             let _ = self.begin_transfer(ahead, false);
             return;
         }
-        if leads_for >= Nanos(10 * timeout.0)
-            && let Some((priority, node)) = self.state.best_successor()
-            && priority > self.state.settings.priority
+        if (self.state.eligibility.is_unfit || leads_for >= Nanos(10 * timeout.0))
+            && let Some(node) = self.state.preferred_successor()
             && self.state.is_close(node)
         {
             let _ = self.begin_transfer(Some(node), false);
@@ -275,10 +274,16 @@ impl State {
         ranks.max().map(|(priority, _, node)| (priority, node.0))
     }
 
-    /// Whether a transfer is in progress, or a replica of higher priority could lead.
+    /// The best successor, if it has a higher priority or this replica is unfit.
+    fn preferred_successor(&self) -> Option<NodeId> {
+        let (priority, node) = self.best_successor()?;
+        (self.eligibility.is_unfit || priority > self.settings.priority).then_some(node)
+    }
+
+    /// Whether a transfer is in progress, or a preferred replica could lead.
     pub(super) fn is_transfer_likely(&self) -> bool {
         self.role.leader().is_some_and(|leader| leader.transfer.is_some())
-            || self.best_successor().is_some_and(|(priority, _)| priority > self.settings.priority)
+            || self.preferred_successor().is_some()
     }
 
     /// The possible successor that has applied the most, if it is ahead of this replica.

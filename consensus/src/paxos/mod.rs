@@ -440,6 +440,7 @@ impl Paxos {
             | Message::Init { .. }
             | Message::BootstrapRecord { .. }
             | Message::ClientAddress { .. }
+            | Message::Lineage(_)
             | Message::SnapshotRequest { .. }
             | Message::SnapshotStatus { .. }
             | Message::SnapshotReply { .. }

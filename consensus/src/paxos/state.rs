@@ -99,6 +99,7 @@ impl State {
                 log_failed: false,
                 may_lead: true,
                 has_diverged: false,
+                is_unfit: false,
                 knows_first_round: true,
             },
             acceptor: Acceptor::restore(promised, commit_slot, window, settings.trace.clone()),
@@ -176,6 +177,8 @@ pub(super) struct Eligibility {
     pub(super) log_failed: bool,
     /// Whether the application allows this replica to lead.
     pub(super) may_lead: bool,
+    /// Whether this replica should only lead while no other can.
+    pub(super) is_unfit: bool,
     /// Whether the state machine differs from the majority's (rule D2).
     pub(super) has_diverged: bool,
     /// Whether it knows where its rounds begin (rule N12).

@@ -27,6 +27,7 @@ mod encoder;
 mod legacy;
 mod parts;
 mod reader;
+mod replaced;
 mod stream;
 mod writer;
 
@@ -43,6 +44,7 @@ pub use block::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES};
 pub use encoder::BlockEncoder;
 pub use parts::checkpoint_disk_bytes_max;
 pub use reader::CheckpointReader;
+pub use replaced::REPLACED_BACKUP;
 pub use stream::{BlockSink, BlockStream};
 pub use writer::{CheckpointReceiver, CheckpointWriter, Finished};
 

@@ -161,6 +161,16 @@ fn check_polls(polls: &[Poll], plan: &Recovery) -> Result<()> {
             );
         }
         let Some(status) = poll.reachable() else { continue };
+        if status.recovered_from == Some(cluster) {
+            bail!(
+                "cluster {cluster:016x} was already recovered, and replica {} at {} belongs to the \
+                 new cluster. A second recovery would serve next to it. Move this directory aside, \
+                 start this replica with an empty one, then add it as a member. `quorate replay \
+                 --export` can get lost writes from the old directory",
+                status.node,
+                poll.address
+            );
+        }
         if status.cluster != Some(cluster) {
             continue;
         }
@@ -244,10 +254,10 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
     }
     let _ = writeln!(
         text,
-        "AFTERWARDS the new cluster has a different ID and an old replica that reaches it stops\n\
-         \x20          serving for good. A majority of old replicas that cannot reach it would \
-         still\n\
-         \x20          serve. Commands that got no reply may or may not have been executed"
+        "AFTERWARDS the new cluster has a different ID and an old replica that finds it at a\n\
+         \x20          member's address stops serving for good. A majority of old replicas that \
+         doesn't\n\
+         \x20          would still serve. Commands that got no reply may or may not have been executed"
     );
     text
 }

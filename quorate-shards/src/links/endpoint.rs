@@ -3,7 +3,7 @@
 use super::multiplexer::{MESSAGE, MESSAGE_HEADER_BYTES, Multiplexer};
 use super::{ShardId, region_of, shard_of};
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_consensus::NodeId;
+use quorate_consensus::{Incarnation, NodeId};
 use quorate_transport::{
     BufferPool, Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
     Transport, Wake,
@@ -72,6 +72,26 @@ impl Transport for ShardTransport {
     /// Disconnects from the peer unless another shard still needs it.
     fn remove_peer(&mut self, peer: NodeId) {
         self.multiplexer.lock().remove_peer(self.id, peer);
+    }
+
+    fn set_cluster(&mut self, cluster: u64, _recovered_from: Option<u64>) {
+        if let Some(shard) = self.multiplexer.lock().shards.get_mut(&self.id) {
+            shard.cluster = Some(cluster);
+        }
+    }
+
+    /// The shared transport only tells the hosts that it cannot accept.
+    fn announce_recovery(&mut self, lost: u64, successor: u64) -> bool {
+        self.multiplexer.lock().transport.announce_recovery(lost, successor);
+        false
+    }
+
+    fn is_at_address(&mut self, peer: NodeId, epoch: Incarnation) -> bool {
+        let mut multiplexer = self.multiplexer.lock();
+        let is_current =
+            multiplexer.attachment(peer, self.id).is_ok_and(|it| it.control == Some(epoch));
+        let shared = multiplexer.links.get(&peer).and_then(|link| link.control);
+        is_current && shared.is_some_and(|shared| multiplexer.transport.is_at_address(peer, shared))
     }
 
     fn advertise(&mut self, address: &str) {

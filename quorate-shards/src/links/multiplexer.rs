@@ -100,6 +100,8 @@ pub(super) struct Shard {
     ready: Arc<dyn Wake>,
     /// Whether the regions are registered, so that the shard can be announced to its peers.
     pub(super) open: bool,
+    /// Each shard is a cluster of its own, so the hosts' connection belongs to none.
+    pub(super) cluster: Option<u64>,
 }
 
 /// The channels of one shard to one peer.
@@ -191,6 +193,7 @@ impl Multiplexer {
             events: Vec::new(),
             ready: Arc::clone(&ready),
             open: false,
+            cluster: None,
         };
 
         inner.shards.insert(id, shard);
@@ -387,8 +390,11 @@ impl Inner {
                     shard.report_unknown_peer(peer, address.as_deref());
                 }
             }
-            // Each shard is a cluster of its own, so the hosts' connection belongs to none.
-            Event::Recovered { .. } => {}
+            Event::Recovered { lost, .. } => {
+                if let Some(shard) = self.shards.values_mut().find(|it| it.cluster == Some(lost)) {
+                    shard.push_event(event);
+                }
+            }
         }
     }
 

@@ -14,7 +14,7 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 /// After a failed transfer, how long a successor has to look sound again. It is also the longest
 /// silence of a sound one.
 const SUCCESSOR_GRACE: Duration = Duration::from_secs(1);
-/// How long a new cluster has to elect a leader and to activate its version.
+/// How long a restored cluster has to elect a leader and to activate the newest version.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Carries out `request` on `replica`, and waits up to `timeout` for its outcome.
@@ -80,11 +80,11 @@ async fn init(replica: &Handle, skip_grace: bool, timeout: Duration) -> Result<R
     let grace = if skip_grace { Duration::ZERO } else { INIT_GRACE };
     let Initialized { cluster, is_new, .. } = replica.init_with(grace, grace + timeout).await?;
     let status = replica.status();
-    let versions = status.supported_versions;
-    if is_new && status.application_version.max(versions.oldest) < versions.newest {
-        // A new cluster has no earlier release to roll back to, so it should have all commands. If
-        // this fails, `quorate status` tells the operator to activate them.
-        let _ = replica.with_timeout(ACTIVATION_TIMEOUT).activate(versions.newest).await;
+    let newest = status.supported_versions.newest;
+    if is_new && status.application_version < newest {
+        // A restored cluster has to begin with its backup's version. If this fails, `quorate
+        // status` tells the operator to activate the newest.
+        let _ = replica.with_timeout(ACTIVATION_TIMEOUT).activate(newest).await;
     }
     Ok(Reply::Initialized { cluster, is_new })
 }

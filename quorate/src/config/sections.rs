@@ -281,6 +281,9 @@ pub struct TimerConfig {
     /// [`NodeOptions::execution_grace`].
     #[serde(with = "units::timeout")]
     pub execution_grace: Option<Duration>,
+    /// [`NodeOptions::stop_timeout`].
+    #[serde(with = "units::timeout")]
+    pub stop_timeout: Option<Duration>,
     /// [`NodeOptions::campaign_delay_max`].
     #[serde(with = "units::duration")]
     pub campaign_delay_max: Option<Duration>,

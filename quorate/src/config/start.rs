@@ -136,6 +136,7 @@ impl Config {
         replace(&mut options.clock_drift_ppm, timers.clock_drift_ppm);
         replace(&mut options.request_timeout, timers.request_timeout);
         replace(&mut options.execution_grace, timers.execution_grace);
+        replace(&mut options.stop_timeout, timers.stop_timeout);
         replace(&mut options.campaign_delay_max, timers.campaign_delay_max);
 
         replace(&mut options.checkpoint_log_bytes, checkpoints.log_bytes);

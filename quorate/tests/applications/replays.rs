@@ -33,6 +33,12 @@ impl StateMachine for Careless {
     }
 }
 
+/// Executes a command, and leaves it in the log as a crash would. Returns its reply.
+fn crash_after_abc(site: &Site) -> u8 {
+    let crashing = site.builder().adjust(|options| options.stop_timeout = Duration::ZERO);
+    add(&crashing.start(Ledger::default()).inspect(crate::init).unwrap(), b"abc")
+}
+
 /// Waits until the replica has stopped, and checks that it serves nothing. Returns the file that
 /// its problem names.
 fn until_stopped(replica: &Replica) -> String {
@@ -58,7 +64,7 @@ fn until_stopped(replica: &Replica) -> String {
 #[test]
 fn other_replies_stop_the_replica_and_the_previous_release_still_starts() {
     let site = Site::new();
-    assert_eq!(add(&site.start(Ledger::default()), b"abc"), 3);
+    assert_eq!(crash_after_abc(&site), 3);
     for _ in 0..2 {
         until_stopped(&site.start(Careless::default()));
     }
@@ -68,7 +74,7 @@ fn other_replies_stop_the_replica_and_the_previous_release_still_starts() {
 #[test]
 fn operator_can_accept_the_new_replies() {
     let site = Site::new();
-    add(&site.start(Ledger::default()), b"abc");
+    crash_after_abc(&site);
     let file = until_stopped(&site.start(Careless::default()));
     std::fs::remove_file(file).unwrap();
     assert_eq!(add(&site.start(Careless::default()), b"ab"), 3);

@@ -208,7 +208,8 @@ pub(crate) struct Head {
     pub(crate) set_back_ms: u64,
     /// [`SessionTable::times`].
     pub(crate) session_times: (u64, u64),
-    /// The last cluster that inherited this state from another cluster, or 0 if none did.
+    /// The last cluster that inherited this state from another cluster, or 0 if none did. In a
+    /// restored backup, it is the cluster that the backup was taken from.
     pub(crate) entered: u64,
     pub(crate) limit: CommandLimit,
     /// The membership as of the slot.

@@ -334,8 +334,7 @@ impl Worker {
     ) -> Result<Option<Checkpoint>, CheckpointError> {
         if self.receiving.as_ref().is_none_or(|receiver| receiver.id() != id) {
             if replaces_own {
-                let own: Vec<Slot> = self.store.installed().iter().map(|own| own.id.slot).collect();
-                own.into_iter().for_each(|slot| self.store.mark_corrupt(slot));
+                self.give_up_own();
             }
             if self.purpose == Purpose::Restarts
                 && self.store.installed().iter().any(|marker| marker.id.slot == id.slot)
@@ -376,6 +375,18 @@ impl Worker {
         // chosen, because the records with the chosen values may not be durable yet.
         let Some(receiver) = self.receiving.take() else { return Ok(None) };
         self.install(receiver.finish()?, id.slot.next()).map(Some)
+    }
+
+    /// Stops using this replica's checkpoints. The newest is kept as a backup, because the minority
+    /// may have been right.
+    fn give_up_own(&mut self) {
+        let own = self.store.installed().to_vec();
+        if let Some(newest) = own.last().filter(|_| self.purpose == Purpose::All)
+            && let Err(error) = self.store.keep_as_backup(newest)
+        {
+            tracing::warn!(%error, "cannot keep a copy of the checkpoint that is being replaced");
+        }
+        own.iter().for_each(|own| self.store.mark_corrupt(own.id.slot));
     }
 
     /// Abandons any checkpoints in progress in order to receive a peer's.

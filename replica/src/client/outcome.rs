@@ -149,8 +149,8 @@ pub enum Reason {
     LogFailed,
     /// This replica belongs to a cluster that was replaced by a recovery from quorum loss.
     #[error(
-        "this replica's cluster lost its majority and was recovered as a new cluster; use a \
-         replica of that one, and check this one's status"
+        "this replica's cluster was replaced by a recovery or a restore; use a replica of the new \
+         cluster, and check this one's status"
     )]
     Retired,
     /// The [`crate::Leadership`] has ended.

@@ -2,7 +2,7 @@
 //!
 //! An application that declares no name is known by its state machine's kind and type name. Such a
 //! name is only a guess, so it ignores module paths and wrappers. A release may declare another one
-//! if it keeps the type's name, or change the type's name if it has a new application version.
+//! if it keeps the type's name, or rename the type if it declares the old name.
 
 pub(crate) mod schema;
 pub(crate) mod stored;
@@ -117,6 +117,14 @@ impl ApplicationIdentity {
         Self::new(MachineKind::Server, Some("quorate-server"), "", newest_version)
     }
 
+    pub(crate) fn kind(&self) -> MachineKind {
+        self.kind
+    }
+
+    pub(crate) fn newest_version(&self) -> u32 {
+        self.newest_version
+    }
+
     /// Whether this is the Quorate server.
     #[must_use]
     pub fn is_server(&self) -> bool {
@@ -199,10 +207,7 @@ impl ApplicationIdentity {
         let is_unknown = is_same_kind && earlier.name().is_empty();
         match (&self.declared_name, &earlier.declared_name) {
             (Some(own), Some(theirs)) => own == theirs,
-            (None, None) => {
-                let is_new_release = is_same_kind && self.newest_version != earlier.newest_version;
-                is_same_type || is_unknown || is_new_release
-            }
+            (None, None) => is_same_type || is_unknown,
             _ => is_same_type || is_unknown || self.name() == earlier.name(),
         }
     }
@@ -310,7 +315,6 @@ mod tests {
         for (earlier, later) in [
             (&bank, guessed(Raw, "renamed::module::Bank", 1)),
             (&bank, guessed(Raw, "app::Metered<app::Bank>", 1)),
-            (&bank, guessed(Raw, "app::Ledger", 2)),
             (&bank, declared(Raw, "Bank", 1)),
             (&bank, named_bank.clone()),
             (&named_bank, bank.clone()),
@@ -328,6 +332,7 @@ mod tests {
         let (bank, server) = (guessed(Raw, "app::Bank", 1), ApplicationIdentity::of_server(2));
         for (writer, other) in [
             (&bank, guessed(Raw, "app::Counter", 1)),
+            (&bank, guessed(Raw, "app::Counter", 2)),
             (&bank, guessed(Typed, "app::Bank", 1)),
             (&bank, guessed(C, "", 2)),
             (&bank, declared(Raw, "ledger", 2)),

@@ -53,6 +53,8 @@ pub(super) struct Channels {
     /// epoch. Until it has, we ignore its messages, because a wrong address could have connected us
     /// to another cluster.
     pub(super) control_identified: bool,
+    /// The control channel's newest epoch.
+    pub(super) control_epoch: Incarnation,
     /// The data channel's newest epoch, or 0 if it has never been up.
     pub(super) data_epoch: Incarnation,
     /// Whether the peer has sent a bootstrap record that names that epoch. Until it has, we ignore
@@ -144,6 +146,7 @@ impl Channels {
             control_up: false,
             data_up: false,
             control_identified: false,
+            control_epoch: Incarnation(0),
             data_epoch: Incarnation(0),
             data_identified: false,
             announced_epoch: None,

@@ -11,15 +11,46 @@ impl Links {
         self.membership_version == Some(core.members_version())
     }
 
+    /// Keeps dialing these configured contacts for as long as the cluster has only one voter. A
+    /// second recovery of the same cluster may be running there (rule N11).
+    pub(crate) fn watch(&mut self, contacts: Vec<NodeId>) {
+        self.watched = contacts;
+    }
+
+    /// Whether `peer` must not get our bootstrap record, which an empty replica would join.
+    pub(crate) fn is_outsider(&self, peer: NodeId) -> bool {
+        self.is_closed || self.outsiders.contains(&peer)
+    }
+
+    /// Whether the cluster has `peer` as a member, or is yet to add it again after a recovery.
+    pub(crate) fn is_expected(&self, core: &Paxos, peer: NodeId) -> bool {
+        core.configurations().latest().names(peer) || self.watched(core).contains(&peer)
+    }
+
+    fn watched(&self, core: &Paxos) -> &[NodeId] {
+        if core.configurations().latest().voters.len() == 1 { &self.watched } else { &[] }
+    }
+
     /// Opens channels to new members. Closes the channels to removed members, and frees the memory
     /// that they wrote to.
     #[cold]
     pub(crate) fn follow_membership(&mut self, core: &mut Paxos, now: Nanos) {
         self.membership_version = Some(core.members_version());
+        if self.is_closed {
+            return;
+        }
+
+        let mut outsiders = self.watched(core).to_vec();
+        outsiders.retain(|node| core.peer_nodes().all(|peer| peer != *node));
+        for former in std::mem::replace(&mut self.outsiders, outsiders) {
+            if let Some(channels) = self.channels_of(former) {
+                channels.identify(now);
+            }
+        }
 
         let address = |node| core.address(node).map(|at| at.peer.clone()).unwrap_or_default();
-        let members: Vec<(NodeId, String)> =
-            core.peer_nodes().map(|node| (node, address(node))).collect();
+        let nodes = core.peer_nodes().chain(self.outsiders.iter().copied());
+        let members: Vec<(NodeId, String)> = nodes.map(|node| (node, address(node))).collect();
         for (peer, address) in &members {
             self.add_peer(core, now, *peer, address);
         }
@@ -31,11 +62,11 @@ impl Links {
         }
     }
 
-    /// Closes the channels to all peers, and never opens any again.
+    /// Closes the channels to all peers. Any that open later make every peer an outsider.
     pub(crate) fn close(&mut self, core: &mut Paxos, now: Nanos) {
         self.is_closed = true;
         for peer in self.peers().collect::<Vec<_>>() {
-            self.transport.reset(peer, "its cluster was recovered as another one");
+            self.transport.reset(peer, "another cluster has replaced its cluster");
             self.remove_peer(core, now, peer);
             core.on_link_down(now, peer);
         }
@@ -45,9 +76,6 @@ impl Links {
 
     /// Opens the channels to `peer`, or changes its address. Returns whether it has channels.
     pub(crate) fn open_peer(&mut self, peer: NodeId, address: &str) -> bool {
-        if self.is_closed {
-            return false;
-        }
         if self.channels_of(peer).is_none() {
             match Channels::open(self.transport.as_mut(), peer, &self.options) {
                 Ok(channels) => self.channels.push(channels),

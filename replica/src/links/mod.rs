@@ -31,9 +31,8 @@ use crate::options::NodeOptions;
 use bytes::{Bytes, BytesMut};
 use channels::Channels;
 use quorate_consensus::{
-    Accept, Buggify, Configuration, Incarnation, Message, Nanos, NodeId, Origin, Paxos,
+    Accept, Buggify, Configuration, Incarnation, Message, Nanos, NodeId, Paxos,
 };
-use quorate_pmem_log::Identity;
 use quorate_transport::{Channel, Event, PostError, RegionError, RegionId, Transport, codec};
 
 /// How long a peer has to send its bootstrap record after both channels come up.
@@ -56,6 +55,10 @@ pub(crate) struct Links {
     membership_version: Option<u64>,
     /// Whether [`Links::close`] was called.
     is_closed: bool,
+    /// See [`Links::watch`].
+    watched: Vec<NodeId>,
+    /// Those of them that are only connected for that reason.
+    outsiders: Vec<NodeId>,
     options: LinkOptions,
     /// [`Transport::hints`], which does not change.
     has_hints: bool,
@@ -112,6 +115,8 @@ impl Links {
             channels,
             membership_version: None,
             is_closed: false,
+            watched: Vec::new(),
+            outsiders: Vec::new(),
             options,
             is_poll_postponed: false,
             events: Vec::new(),
@@ -238,8 +243,9 @@ impl Links {
         self.grant_ring(peer);
     }
 
-    pub(crate) fn on_control_channel_up(&mut self, now: Nanos, peer: NodeId) {
+    pub(crate) fn on_control_channel_up(&mut self, now: Nanos, peer: NodeId, epoch: Incarnation) {
         if let Some(channels) = self.channels_of(peer) {
+            channels.control_epoch = epoch;
             channels.control_up = true;
             channels.control_identified = false;
             channels.announced_address = None;
@@ -272,28 +278,19 @@ impl Links {
 
     /// Sends our bootstrap record (or says that we have none) on each new connection, retrying
     /// until the channel accepts it. Both ends do this on their own, without being asked.
+    /// `message` returns what to send, given the epoch of the data channel.
     pub(crate) fn identify(
         &mut self,
-        identity: &Identity,
-        (protocol, application): (u16, Bytes),
-        origin: Option<Origin>,
         core: Option<&Paxos>,
+        message: impl Fn(Incarnation) -> Message,
     ) {
         let is_due = |channels: &&mut Channels| channels.identification_due && channels.control_up;
         for channels in self.channels.iter_mut().filter(is_due) {
-            let message = match &identity.bootstrap_record {
-                Some(document) => Message::BootstrapRecord {
-                    data_channel: channels.data_epoch,
-                    document: document.clone(),
-                    application: application.clone(),
-                },
-                None => Message::Fresh {
-                    incarnation: identity.incarnation,
-                    origin,
-                    protocol,
-                    application: application.clone(),
-                },
-            };
+            if self.is_closed || self.outsiders.contains(&channels.peer) {
+                channels.identification_due = false;
+                continue;
+            }
+            let message = message(channels.data_epoch);
             let transport = self.transport.as_mut();
             let vote = core.and_then(|core| core.vote_seen(channels.peer));
             let address = self.options.client_address.clone();
@@ -356,6 +353,18 @@ impl Links {
     /// Whether the peer has sent the bootstrap record of this cluster.
     pub(crate) fn is_identified(&mut self, peer: NodeId) -> bool {
         self.channels_of(peer).is_some_and(|channels| channels.control_identified)
+    }
+
+    /// Whether the control channel leads to the process that listens at the peer's address.
+    pub(crate) fn is_at_address(&mut self, peer: NodeId) -> bool {
+        let epoch = self.channels_of(peer).map(|channels| channels.control_epoch);
+        epoch.is_some_and(|epoch| self.transport.is_at_address(peer, epoch))
+    }
+
+    /// The connected peers that have not sent the bootstrap record of this cluster.
+    pub(crate) fn unidentified_peers(&self) -> Vec<NodeId> {
+        let is_unidentified = |it: &&Channels| it.control_up && !it.control_identified;
+        self.channels.iter().filter(is_unidentified).map(|channels| channels.peer).collect()
     }
 
     /// Called when this replica has just joined its cluster. Its peers may not have had a record to

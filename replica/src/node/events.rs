@@ -62,7 +62,7 @@ impl Running<'_> {
                     Standing::Trusted
                 };
                 let now = self.parts.env.now();
-                self.parts.divergence.digests.states.on_sample(from, state, standing, now);
+                self.parts.divergence.states.on_sample(from, state, standing, now);
                 self.on_digests(from, Sample { slot, digest }, confirmed);
             }
             // Rule D2: the peer asks another replica after a timeout.

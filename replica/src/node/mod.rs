@@ -25,6 +25,7 @@ mod ownership;
 mod parts;
 mod requests;
 mod retirement;
+mod shutdown;
 mod startup;
 mod status;
 mod time;
@@ -54,6 +55,7 @@ use quorate_transport::codec::{self, DecodeError};
 use quorate_transport::{Channel, Event, Transport};
 use startup::bootstrap::{Bootstrap, Candidate};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use turn::CHECK_INTERVAL;
 
 /// The result of one event loop iteration.
@@ -369,6 +371,9 @@ impl Node {
             self.path = Path::Input;
             busy |= self.running().is_some_and(|mut running| running.send());
         }
+        if self.shared().stopping.load(Ordering::Acquire) {
+            busy |= self.continue_stop();
+        }
         // Do this last, so that one system call per peer carries everything this iteration
         // produced.
         let has_events = self.parts.links.finish_turn();
@@ -404,17 +409,20 @@ impl Node {
             self.parts.links.reuse(events);
         }
 
-        let Parts { links, log, ownership, env, .. } = &mut self.parts;
+        let Parts { links, log, ownership, .. } = &mut self.parts;
         if !links.is_identification_due() {
             return busy;
         }
-        let identity = &log.recovered().identity;
-        let program = (env.options.protocol, ownership.for_handshakes());
-        match &self.phase {
-            Phase::Bootstrapping(bootstrap) => {
-                links.identify(identity, program, bootstrap.own_origin(), None)
+        let application = ownership.for_handshakes();
+        match (&self.phase, &log.recovered().identity.bootstrap_record) {
+            (phase, Some(document)) => links.identify(phase.core(), |data_channel| {
+                let (document, application) = (document.clone(), application.clone());
+                Message::BootstrapRecord { data_channel, document, application }
+            }),
+            (Phase::Bootstrapping(bootstrap), None) => {
+                links.identify(None, |_| bootstrap.identification(application.clone()));
             }
-            Phase::Running { core, .. } => links.identify(identity, program, None, Some(core)),
+            (Phase::Running { .. }, None) => {}
         }
         busy
     }
@@ -431,8 +439,8 @@ impl Node {
                     core.on_link_up(now, peer);
                 }
             }
-            Event::LinkUp { peer, channel: Channel::Control, .. } => {
-                links.on_control_channel_up(now, peer);
+            Event::LinkUp { peer, channel: Channel::Control, incarnation } => {
+                links.on_control_channel_up(now, peer, incarnation);
                 clients.sessions.on_new_connection(peer, now);
                 checkpoints.fetch_mut().on_new_connection(peer, now);
             }
@@ -472,9 +480,9 @@ impl Node {
                 }
             }
             Event::UnknownPeer { peer, address } => self.on_unknown_peer(peer, address),
-            Event::Recovered { successor, .. } => {
-                if let Some(mut running) = self.running() {
-                    running.retire(successor);
+            Event::Recovered { peer, lost, successor } => {
+                if let Some(mut running) = self.running().filter(|it| it.record.cluster == lost) {
+                    running.on_successor_found(peer, successor);
                 }
             }
         }
@@ -502,21 +510,25 @@ impl Node {
     }
 
     fn on_message(&mut self, from: NodeId, message: Message) {
-        let now = self.parts.env.now();
         match message {
-            Message::Fresh { application, .. } | Message::BootstrapRecord { application, .. }
-                if !self.accept_application(from, &application) => {}
-            Message::Fresh { incarnation, origin, protocol, .. } => {
-                let Parts { links, log, ownership, .. } = &mut self.parts;
-                if let Some(document) = log.recovered().identity.bootstrap_record.clone() {
-                    links.post_bootstrap_record(from, document, ownership.for_handshakes());
-                } else if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
-                    bootstrap.on_fresh(now, from, Candidate { incarnation, origin, protocol });
+            Message::Fresh { incarnation, origin, source, protocol, application } => {
+                if let Some(version) = self.accept_application(from, &application) {
+                    self.on_fresh(
+                        from,
+                        Candidate { incarnation, origin, source, protocol, version },
+                    );
                 }
             }
             Message::Init { cluster } => self.create_cluster(cluster),
-            Message::BootstrapRecord { data_channel, document, .. } => {
-                self.on_bootstrap_record(from, data_channel, document)
+            Message::BootstrapRecord { data_channel, document, application } => {
+                if self.accept_application(from, &application).is_some() {
+                    self.on_bootstrap_record(from, data_channel, document);
+                }
+            }
+            Message::Lineage(theirs) => {
+                if let Some(mut running) = self.running() {
+                    running.on_lineage(from, &theirs);
+                }
             }
             Message::ClientAddress { address } => {
                 self.parts.links.on_client_address(from, &address)

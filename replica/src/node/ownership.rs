@@ -2,7 +2,7 @@
 //! versions (rules V6 and V7).
 
 use crate::identity::stored::StoredIdentity;
-use crate::identity::{ApplicationIdentity, ApplicationMismatch};
+use crate::identity::{ApplicationIdentity, ApplicationMismatch, MachineKind};
 use crate::node::NodeError;
 use crate::node::parts::Running;
 use crate::options::NodeOptions;
@@ -53,6 +53,10 @@ impl Ownership {
         Ok(Self { encoded: own.encode(), own, stored, followed: None, retry_at: Nanos(0) })
     }
 
+    pub(crate) fn kind(&self) -> MachineKind {
+        self.own.kind()
+    }
+
     /// The identity that peers and clients receive.
     pub(crate) fn for_handshakes(&self) -> Bytes {
         self.encoded.clone()
@@ -63,20 +67,22 @@ impl Ownership {
         self.stored.as_ref().map_or_else(|| self.for_handshakes(), |it| it.application.encode())
     }
 
-    /// Checks the identity that `peer` has sent to `node`. Both ends log the error.
+    /// Checks the identity that `peer` has sent to `node`. Both ends log the error. Returns the
+    /// peer's newest application version.
     pub(crate) fn check_peer(
         &self,
         node: NodeId,
         peer: NodeId,
         application: &[u8],
-    ) -> Result<(), ApplicationMismatch> {
+    ) -> Result<u32, ApplicationMismatch> {
         if application == self.encoded {
-            return Ok(());
+            return Ok(self.own.newest_version());
         }
         let [own, subject] = [node, peer].map(|id| format!("replica {id}"));
         let theirs = ApplicationIdentity::decode(application, &subject)?;
         self.own.check_peer(&own, &theirs, &subject)?;
-        self.own.check_shard(&own, &theirs, &subject)
+        self.own.check_shard(&own, &theirs, &subject)?;
+        Ok(theirs.newest_version())
     }
 
     /// Names the application in the directory. Returns whether the directory is up to date.

@@ -16,6 +16,7 @@ use crate::node::requests::clients::Clients;
 use crate::node::requests::inbox::Inbox;
 use crate::node::requests::throttle::Throttle;
 use crate::node::retirement::Retirement;
+use crate::node::shutdown::Shutdown;
 use crate::node::status::report::Metrics;
 use crate::node::status::vitals::APPLICATION_BITS;
 use crate::state::replicated_time::ReplicatedTime;
@@ -44,6 +45,7 @@ pub(crate) struct Parts {
     pub(crate) clients: Clients,
     pub(crate) metrics: Metrics,
     pub(crate) retirement: Retirement,
+    pub(crate) shutdown: Shutdown,
     /// Whether the bootstrap record lists this replica, or a check since startup has found it in
     /// the newest configuration.
     pub(crate) was_member: bool,
@@ -101,6 +103,7 @@ impl Running<'_> {
     pub(crate) fn report_application(&mut self) {
         let Parts { application, env, divergence, log, metrics, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
+        self.core.set_unfit(metrics.vitals.has_lasting_fault);
         let app_tag = env.shared.app_tag.load(Ordering::Relaxed) & APPLICATION_BITS;
         self.core.set_app_tag(app_tag | metrics.vitals.tag);
         self.report_first_round();

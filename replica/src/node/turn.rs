@@ -11,11 +11,11 @@
 use crate::client::outcome::Reason;
 use crate::events::store::Condition;
 use crate::links::Scope;
-use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::{Parts, Running};
 use crate::node::requests::availability::Observation;
 use crate::node::requests::log_reads::Readable;
 use crate::node::requests::sessions::Expiry;
+use crate::node::shutdown::Shutdown;
 use crate::node::status::health::{STALL_MAX, may_stop_commands};
 use crate::node::status::report::REPORT_AGE_MAX;
 use crate::status::Availability;
@@ -129,6 +129,7 @@ impl Running<'_> {
         self.request_comparison();
         self.parts.links.reset_unidentified(now);
         self.record_retirement();
+        self.announce_lineage();
         self.parts.links.free_idle_buffers(now);
     }
 
@@ -595,10 +596,10 @@ impl Parts {
             && self.clients.are_idle()
             && self.log.is_idle()
             && self.checkpoints.is_idle(applied)
-            && self.divergence.digests.is_idle()
+            && self.divergence.is_idle()
             && !self.replay_check.is_due(self.replies_to_record())
-            && self.divergence.agreement != Agreement::Rebuilding
             && self.application.is_idle()
             && self.links.are_idle()
+            && matches!(self.shutdown, Shutdown::NotRequested)
     }
 }

@@ -218,7 +218,8 @@ fn create(
     let head = read_head(&mut image).map_err(RestoreError::Backup)?;
     let source = head.id.cluster;
     let id = CheckpointId { cluster: NO_CLUSTER, ..head.id };
-    copy_state(image, &Head { id, ..head }, logs)?;
+    // This is how the new cluster learns which one it replaces (rule N11).
+    copy_state(image, &Head { id, entered: source, ..head }, logs)?;
 
     for log in logs {
         log.finish(Incarnation(random()), id.slot.next())?;

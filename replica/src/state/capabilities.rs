@@ -1,7 +1,9 @@
 //! The properties that a replica queries from its state machine once, at startup.
 
+use crate::identity::MachineKind;
 use crate::options::Internals;
 use crate::state::guard::{guard, guard_io};
+use crate::state::state_digests::UNDECLARED_FORMAT;
 use crate::state::state_machine::{AnyStateMachine, CommandFilter, Describer};
 use crate::state::version::supported_versions;
 use quorate_consensus::Versions;
@@ -15,6 +17,7 @@ const DESCRIPTION_BYTES_MAX: usize = 200;
 pub(crate) struct Capabilities {
     pub(crate) versions: Versions,
     pub(crate) has_checkpoints: bool,
+    /// `Some` if the replicas compare their states.
     pub(crate) checkpoint_format: Option<u32>,
     /// `Some` if the state machine resolves commands.
     pub(crate) unresolved: Option<CommandFilter>,
@@ -37,6 +40,14 @@ impl Capabilities {
                 describer: options.describer.or(machine.default_describer()),
             })
         })
+    }
+
+    /// Compares a state that has not declared its format, unless its `kind` has an explicit way to
+    /// opt out, or keeps it on disk (rule D7).
+    pub(crate) fn compare_by_default(&mut self, kind: MachineKind) {
+        if self.has_checkpoints && matches!(kind, MachineKind::Raw | MachineKind::C) {
+            self.checkpoint_format.get_or_insert(UNDECLARED_FORMAT);
+        }
     }
 
     /// Describes a command for the status and the logs.

@@ -4,7 +4,6 @@
 pub(crate) mod call;
 pub(crate) mod callback;
 pub(crate) mod capabilities;
-mod concession;
 pub(crate) mod digests;
 pub(crate) mod durable;
 mod effects;

@@ -65,7 +65,7 @@ pub type Describer = fn(&[u8]) -> String;
 /// | locks, or cancel on disconnect | [`session_ended`](Self::session_ended) |
 /// | long reads that do not block commands | [`view`](Self::view) |
 /// | revisions or fencing tokens | [`enter_new_cluster`](Self::enter_new_cluster) |
-/// | detecting diverged state early | [`checkpoint_format`](Self::checkpoint_format) |
+/// | trusting every difference between states | [`checkpoint_format`](Self::checkpoint_format) |
 ///
 /// While one of your methods runs, the replica keeps voting and sending heartbeats, but does not
 /// answer other requests. A method must never wait for a replica, because that could deadlock.
@@ -191,7 +191,7 @@ pub trait StateMachine: Send + 'static {
     /// [`Context::version`] before you do anything new. A replica never calls a state machine to
     /// apply or restore anything from a version outside this range.
     ///
-    /// A new cluster starts with the oldest version. `docs/operating/upgrade.md` describes the
+    /// A new cluster starts with the newest version. `docs/operating/upgrade.md` describes the
     /// whole procedure, including when you can drop an old version.
     fn versions(&self) -> RangeInclusive<u32> {
         1..=1
@@ -201,8 +201,7 @@ pub trait StateMachine: Send + 'static {
     /// program with another name cannot use them.
     ///
     /// The default is the state machine's type name, without its module. If you rename the type,
-    /// return its old name here. Otherwise the name can only change with a new version, and a name
-    /// that was returned here never can.
+    /// return its old name here. A name that was returned here can never change.
     fn application_name(&self) -> Option<&'static str> {
         None
     }
@@ -282,18 +281,17 @@ pub trait StateMachine: Send + 'static {
         no_view()
     }
 
-    /// Return `Some` to let the replicas compare their entire states whenever the leader takes a
-    /// checkpoint or someone requests one. Without this, a divergence is only detected once it
-    /// affects a reply. Called once, at startup.
+    /// Return `Some` to promise that **equal states serialize to equal bytes** on every replica
+    /// that returns the same number, even after a `restore`. Change the number whenever you change
+    /// the encoding. Called once, at startup.
+    ///
+    /// The replicas compare their entire states whenever the leader takes a checkpoint or someone
+    /// requests one. With this promise, a replica whose bytes differ stops serving clients. Without
+    /// it, a replica in the minority takes a peer's state, and comparing ends if the bytes still
+    /// differ, for example because of a `HashMap`'s iteration order.
     ///
     /// A comparison calls [`checkpoint`](Self::checkpoint) on all replicas at once. If that method
     /// takes 250 ms or more, comparisons are spaced out to take a thousandth of the time.
-    ///
-    /// By returning `Some`, you promise that **equal states serialize to equal bytes** on every
-    /// replica that returns the same number, even after a `restore`. A replica whose bytes differ
-    /// from the majority's stops serving clients. Change the number whenever you change the
-    /// encoding, and return `None` if the bytes depend on anything else, such as a `HashMap`'s
-    /// iteration order.
     fn checkpoint_format(&self) -> Option<u32> {
         None
     }

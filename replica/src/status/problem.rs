@@ -113,14 +113,20 @@ pub enum Problem {
     StateMachineFailed { cause: String },
     #[error(
         "replaying the log up to slot {slot} gave other replies or events than before the restart, \
-         so this replica has stopped executing commands. Its data is intact: start the release \
-         that last executed commands here. To change what a command does, replies or emits, raise \
-         the application version, and keep the old behaviour while the context has an older one. \
-         If the program has not changed, its state machine is not deterministic. To accept the new \
-         results instead, stop all replicas, and delete {file} and the same file of each other \
-         replica"
+         so this replica executes no commands until it gets the state of a peer that serves. Its \
+         data is intact. If no peer serves, start the release that last executed commands here, \
+         and stop it cleanly before you change the release. To change what a command does, replies \
+         or emits, raise the application version, and keep the old behaviour while the context has \
+         an older one. If the program has not changed, its state machine is not deterministic"
     )]
     ReplayDiffers { slot: Slot, file: String },
+    #[error(
+        "this replica's state was wrong, so it took a peer's at slot {slot}. {}Check this host's \
+         memory, and that the state machine is deterministic and the same in every release. A \
+         restart clears this warning",
+        .backup.as_ref().map_or_default(|path| format!("Its last checkpoint is now {path}. "))
+    )]
+    StateReplaced { slot: Slot, backup: Option<String> },
     #[error(
         "the state machine's storage is unusable ({cause}). This replica has stopped executing \
          commands, and its log keeps growing. Fix the cause and restart the replica. If a \
@@ -217,10 +223,11 @@ pub enum Problem {
     #[error("this replica was removed from the cluster; you can shut it down")]
     Removed,
     #[error(
-        "cluster {cluster:016x} lost its majority and was recovered as cluster {successor:016x}, \
-         so this replica has stopped voting and serving for good. Its data is intact, and may \
-         contain writes that the new cluster lacks. Stop it, move its data directory aside, start \
-         it with an empty one, then add it as a member"
+        "cluster {cluster:016x} was replaced by cluster {successor:016x}, which comes from a \
+         recovery or a restore and runs at a member's address, so this replica has stopped voting \
+         and serving for good. Its data is intact, and may contain writes that the other cluster \
+         lacks. Stop it, move its data directory aside, start it with an empty one, then add it as \
+         a member"
     )]
     Retired {
         #[serde(with = "super::json::hex")]

@@ -144,7 +144,7 @@ pub trait Replicas: Send + 'static {
     /// Returns a waker that interrupts [`Replicas::park`].
     fn waker(&self) -> Arc<dyn Wake>;
 
-    /// Whether the replicas must stop.
+    /// Whether the replicas were asked to stop, and are ready for it.
     fn is_stopping(&self) -> bool;
 
     /// Fails all requests, before the replicas are dropped.

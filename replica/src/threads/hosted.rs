@@ -7,7 +7,6 @@ use crate::clock::Clock;
 use crate::node::{Node, Task, Turn};
 use quorate_transport::Wake;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tracing::Span;
 
@@ -136,7 +135,7 @@ impl Replicas for Hosted {
     }
 
     fn park(&mut self, timeout: Duration, interrupted: &dyn Fn() -> bool) {
-        if self.announce_park() && !self.is_stopping() && !interrupted() {
+        if self.announce_park() && !self.node.is_stop_unnoticed() && !interrupted() {
             self.node.count_park();
             self.node.transport().park(timeout);
         }
@@ -148,12 +147,10 @@ impl Replicas for Hosted {
     }
 
     fn is_stopping(&self) -> bool {
-        self.guard.0.stopping.load(Ordering::Acquire)
+        self.node.is_ready_to_stop()
     }
 
     fn stop(&mut self) {
-        // Otherwise the status would report a panic for a shard that its host has closed.
-        self.guard.0.stopping.store(true, Ordering::Release);
         self.node.stop();
     }
 }

@@ -58,9 +58,9 @@ impl Runner {
         self.driver.is_running() && !self.handle.is_stopped()
     }
 
-    /// Stops the replica and releases its files. Requests in flight fail. This waits for the
-    /// threads to exit, so the state machine has been dropped when it returns. If you call it from
-    /// the state machine or the front end, it does not wait.
+    /// Stops the replica as [`crate::NodeOptions::stop_timeout`] describes, and releases its files.
+    /// This waits for the threads to exit, so the state machine has been dropped when it returns.
+    /// If you call it from the state machine or the front end, it does not wait.
     pub fn stop(&mut self) {
         self.handle.shared.stop();
         self.driver.join();

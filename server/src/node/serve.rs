@@ -104,7 +104,8 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
     resp::serve(listener, streams, backend, settings, statistics, shutdown).await;
 
     tracing::info!("stopping");
-    finish(replica, STOP_TIMEOUT.saturating_sub(signaled_at.elapsed())).await
+    let timeout = config.timers.stop_timeout.unwrap_or_default().max(STOP_TIMEOUT);
+    finish(replica, timeout.saturating_sub(signaled_at.elapsed())).await
 }
 
 /// Reports a new state to systemd, if it started this process.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The calls in the source: file, call, number of calls.
-const CALLS: [(&str, &str, usize); 9] = [
+const CALLS: [(&str, &str, usize); 12] = [
     // The certificate.
     ("mod.rs", ".persist(", 1),
     ("mod.rs", ".create(parts::UNFINISHED", 1),
@@ -19,6 +19,10 @@ const CALLS: [(&str, &str, usize); 9] = [
     // At the end of a local and of a received checkpoint, per message of a peer, and periodically.
     ("writer.rs", ".persist(", 4),
     ("reader.rs", ".persist(", 0),
+    // A copy for the operator, on which no start depends.
+    ("replaced.rs", ".persist(", 1),
+    ("replaced.rs", "medium.create(", 1),
+    ("replaced.rs", "medium.remove(", 2),
 ];
 
 /// Sites that the workload must reach.

@@ -119,6 +119,7 @@ fn messages() -> Vec<Message> {
         Message::ReadIndex { id: 5 },
         Message::ReadIndexReply { id: 5, slot: Some(slot), newest: Slot(20) },
         Message::Fresh {
+            source: 0,
             incarnation: Incarnation(99),
             origin: Some(Origin { slot, digest: 5, protocol: 2, application_version: 1 }),
             protocol: 3,

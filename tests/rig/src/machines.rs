@@ -1,8 +1,10 @@
 //! Simple state machines.
 
 use bytes::BytesMut;
-use quorate_replica::{Context, StateMachine};
+use quorate_replica::{CheckpointView, Context, StateMachine};
 use std::fmt::Write;
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// Implements `checkpoint` and `restore` for a state machine whose tests never trim the log.
@@ -70,4 +72,38 @@ impl StateMachine for Counter {
     }
 
     crate::no_checkpoints!();
+}
+
+/// One byte, to which each command adds `step`. Clones share it, so that a test can corrupt it.
+/// Only queries show it, so replies never differ.
+#[derive(Clone, Default, Debug)]
+pub struct Byte {
+    /// The state.
+    pub value: Arc<AtomicU8>,
+    /// What a command adds, which a careless release may change.
+    pub step: u8,
+    /// A byte that checkpoints contain, but that is not part of the state.
+    pub padding: u8,
+}
+
+impl StateMachine for Byte {
+    fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
+        self.value.fetch_add(self.step, Ordering::Relaxed);
+    }
+
+    fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
+        reply.extend_from_slice(&[self.value.load(Ordering::Relaxed)]);
+    }
+
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+        let bytes = [self.value.load(Ordering::Relaxed), self.padding];
+        Some(CheckpointView::new(move |out| out.write_all(&bytes)))
+    }
+
+    fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
+        let mut bytes = [0; 2];
+        image.read_exact(&mut bytes)?;
+        self.value.store(bytes[0], Ordering::Relaxed);
+        Ok(())
+    }
 }

@@ -150,9 +150,9 @@ fn long_regression_seeds_pass() {
 #[test]
 #[ignore = "very slow"]
 fn long_service_returns_after_the_loss_of_a_majority() {
-    use Remedy::{Recover, RecoverWithoutLoss, RefuseOldReplicas, Restore, StartEmpty, Wait};
-    let mut missed =
-        vec![Wait, Recover, RecoverWithoutLoss, Restore, StartEmpty, RefuseOldReplicas];
+    use Remedy::*;
+    let mut missed = vec![Wait, Recover, RecoverWithoutLoss, Restore, StartEmpty];
+    missed.extend([RefuseOldReplicas, RecoverAgain, Drill]);
     for seed in 1..=200 {
         let outcome = simulator(RunKind::Disaster).run(seed);
         assert_eq!(outcome.violation, None, "seed {seed}");

@@ -54,6 +54,7 @@ mod callbacks;
 mod checks;
 mod clients;
 mod cluster;
+mod copies;
 mod coverage;
 mod disaster;
 mod effects;

@@ -223,6 +223,8 @@ struct Landing {
 pub(crate) struct Net {
     /// The newest write to a ring.
     pub(crate) newest_record: Vec<u8>,
+    /// The replica whose ID a process has used that does not listen at its address.
+    pub(crate) elsewhere: Option<usize>,
     shape: NetShape,
     /// [`QUEUE_BYTES_MAX`], except in the conformance tests.
     queue_bytes_max: usize,
@@ -287,6 +289,7 @@ impl Net {
             queue_bytes_max: QUEUE_BYTES_MAX,
             now: 0,
             newest_record: Vec::new(),
+            elsewhere: None,
             random,
             endpoints: (0..nodes)
                 .map(|_| Endpoint { removals: vec![0; nodes], ..Endpoint::default() })

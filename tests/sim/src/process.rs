@@ -90,6 +90,8 @@ pub(crate) struct Replica {
     pub(crate) is_gone: bool,
     /// Whether it belongs to a cluster that the operator has replaced.
     pub(crate) is_former: bool,
+    /// Whether it is a cluster of its own that no check follows: see `copies.rs`.
+    pub(crate) is_copy: bool,
     /// For a crash in the middle of a turn: the unsynced data that survives, and the restart time.
     pub(crate) planned_crash: Option<(crate::medium::Survival, u64)>,
     /// Whether its last process had a bootstrap record.
@@ -143,6 +145,7 @@ impl Replica {
             may_refuse: false,
             is_gone: false,
             is_former: false,
+            is_copy: false,
             planned_crash: None,
             has_record: false,
             corrupted: None,
@@ -187,6 +190,11 @@ impl Replica {
             matches!(process.node.status().problem, Some(Problem::LogFailed { .. }))
         };
         self.process.as_ref().is_some_and(has_failed)
+    }
+
+    pub(crate) fn has_retired(&self) -> bool {
+        let problem = self.process.as_ref().and_then(|it| it.node.status().problem);
+        matches!(problem, Some(Problem::Retired { .. }))
     }
 
     pub(crate) fn has_diverged(&self) -> bool {

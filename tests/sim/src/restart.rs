@@ -189,10 +189,14 @@ impl World {
 
         let epoch = self.next_epoch();
         let application = self.clients.application.clone().map(Instance::new);
-        let release = if self.shape.runs_upgrades() { self.upgrades.draw_release(node) } else { 1 };
+        // A new cluster starts at the newest version, which would leave nothing to roll out.
+        let has_rollout = self.shape.runs_upgrades() && self.checks.members.newest().is_some();
+        let release = self.upgrades.draw_release(node, has_rollout);
         let former = self.former.as_ref().filter(|_| self.replicas[node].is_former);
         let ledger = former.map_or(&self.ledger, |former| &former.ledger);
-        let machine = SimMachine::new(epoch, Arc::clone(ledger), application)
+        let is_copy = self.replicas[node].is_copy;
+        let ledger = if is_copy { Arc::default() } else { Arc::clone(ledger) };
+        let machine = SimMachine::new(epoch, ledger, application)
             .with_release(release)
             .with_effects(self.shape.named.is_some() && !self.has_foreign_machine());
         let machine: Box<dyn AnyStateMachine> = match &mut self.machines {
@@ -205,8 +209,10 @@ impl World {
         if let Some(old) = self.upgrades.limit_protocol(node, old_protocol) {
             options.protocol = old;
         }
-        options.internal.trace = self.steps.clone();
-        self.record_disk(&log, &recovered);
+        if !is_copy {
+            options.internal.trace = self.steps.clone();
+            self.record_disk(&log, &recovered);
+        }
 
         let restored = recovered.promised;
         let made = Node::new(options, Box::new(transport), log, recovered, machine);

@@ -117,6 +117,10 @@ pub enum Remedy {
     StartEmpty,
     /// The new cluster keeps out replicas of the old one.
     RefuseOldReplicas,
+    /// A second recovery of the same cluster gives way to the first.
+    RecoverAgain,
+    /// A recovered copy runs next to the cluster.
+    Drill,
 }
 
 /// Kind of run.
@@ -284,6 +288,9 @@ fn run_world(world: &mut World) -> Outcome {
     }
     if world.violation.is_none() && shape.has_maintenance {
         maintenance::run(world);
+    }
+    if world.violation.is_none() && shape.disaster {
+        world.run_drill(&mut Random::split(world.hash, Stream::Healing));
     }
     if world.violation.is_none() {
         expiry::check_lock(world);

@@ -6,9 +6,9 @@
 //! command promised to preserve. Its state machines compare their state with that ledger when they
 //! enter the new cluster.
 //!
-//! Old replicas come back while the new ones are running. After a recovery they must retire;
-//! otherwise a majority of them carries on as a second cluster. Each cluster is checked against its
-//! own votes and values, so anything that leaks between the two violates an invariant.
+//! Old replicas come back while the new ones are running. After a recovery or a restore they
+//! must retire; otherwise a majority of them carries on as a second cluster. Each cluster is checked
+//! against its own votes and values, so anything that leaks between the two violates an invariant.
 
 use crate::application::Instance;
 use crate::backup::Backup;
@@ -26,9 +26,9 @@ use crate::shape::{MS, Shape};
 use crate::world::{World, WorldEvent};
 use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
-use quorate_consensus::{BootstrapRecord, Incarnation, Slot};
+use quorate_consensus::{BootstrapRecord, Incarnation, PROTOCOL_NAMED_DATA, Slot};
 use quorate_pmem_log::{LogOptions, LogReader, NewLog, StorageBackend, SyncSteps};
-use quorate_replica::{Durable, Problem, RecoverError, Recovery, restore_into};
+use quorate_replica::{Durable, RecoverError, Recovery, restore_into};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ use std::sync::Arc;
 pub(crate) struct Former {
     /// The old cluster's replicas. To test one against the new cluster, we swap it with its
     /// replacement.
-    replicas: Vec<Replica>,
+    pub(crate) replicas: Vec<Replica>,
     pub(crate) checks: Checks,
     pub(crate) ledger: Arc<Mutex<Ledger>>,
 }
@@ -230,6 +230,7 @@ impl Replacement<'_> {
         }
         self.world.tally.remedies.insert(remedy);
         await_service(self.world);
+        self.world.recover_again(node, self.random);
         self.meet_former_replicas();
 
         let mut others: Vec<usize> = (0..self.world.shape.nodes).filter(|it| *it != node).collect();
@@ -468,16 +469,23 @@ impl Replacement<'_> {
         self.world.tally.remedies.insert(Remedy::RefuseOldReplicas);
     }
 
-    /// Checks that each old replica that dials `successor` retires, if that was recovered from the
-    /// old cluster (rule N11).
+    /// Checks that each old replica with the member `successor` retires, if that was recovered or
+    /// restored from the old cluster (rule N11).
     fn await_retirement(&mut self, nodes: &[usize], successor: usize) {
+        let Some(new) = self.world.replicas[successor].subject() else { return };
+        // The record of an older protocol version has no room for a backup's source.
+        let names_source = new.core.configurations().latest().protocol >= PROTOCOL_NAMED_DATA
+            && self.world.shape.named.as_ref().is_none_or(|it| it.old_protocol.is_none());
+        let remedies = &self.world.tally.remedies;
+        let is_empty = remedies.contains(&Remedy::StartEmpty);
+        if is_empty || remedies.contains(&Remedy::Restore) && !names_source {
+            return;
+        }
         let is_due = |world: &World, node: usize| {
-            let status = |node: usize| Some(world.replicas[node].process.as_ref()?.node.status());
-            let (Some(old), Some(new)) = (status(node), status(successor)) else { return false };
-            old.cluster.is_some()
-                && old.cluster == new.recovered_from
-                && !matches!(old.problem, Some(Problem::Retired { .. }))
-                && world.net.lock().has_peer(node, successor)
+            let Some(old) = world.replicas[node].subject_of_any_cluster() else { return false };
+            old.core.configurations().latest().names(node_id(successor))
+                && !world.replicas[node].has_retired()
+                && world.replicas[successor].process.is_some()
         };
         let deadline = self.world.now + 10_000 * MS;
         while self.world.violation.is_none()

@@ -4,7 +4,7 @@ use crate::network::Net;
 use crate::spy::Spy;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_consensus::NodeId;
+use quorate_consensus::{Incarnation, NodeId};
 use quorate_transport::{
     Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Transport, Wake,
 };
@@ -165,6 +165,10 @@ impl Transport for SimTransport {
             net.fail(self.node, to, 0);
             net.fail(self.node, to, 1);
         }
+    }
+
+    fn is_at_address(&mut self, peer: NodeId, _epoch: Incarnation) -> bool {
+        self.index(peer).is_ok_and(|index| self.net.lock().elsewhere != Some(index))
     }
 
     fn status(&self, peer: NodeId) -> LinkStatus {

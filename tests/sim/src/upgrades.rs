@@ -73,9 +73,11 @@ impl Upgrades {
     }
 
     /// Chooses the release for the next process of `node`.
-    pub(crate) fn draw_release(&mut self, node: usize) -> u32 {
+    pub(crate) fn draw_release(&mut self, node: usize, has_rollout: bool) -> u32 {
         let Self { random, target, running, tried, .. } = self;
-        let release = if *target == FINAL_RELEASE {
+        let release = if !has_rollout {
+            1
+        } else if *target == FINAL_RELEASE {
             FINAL_RELEASE
         } else if random.chance(MISTAKE_CHANCE) {
             1
@@ -168,12 +170,21 @@ impl World {
             self.replicas[*node].process.is_some() && upgrades.is_outdated(*node, target)
         };
         match (0..self.shape.nodes).find(is_old) {
-            Some(node) if upgrades.random.percent(70) => self.replace_release(node),
+            Some(node) if upgrades.random.percent(40) => self.stop_cleanly(node),
+            Some(node) if upgrades.random.percent(50) => self.replace_release(node),
             _ => {
                 let node = upgrades.random.below(self.shape.nodes as u64) as usize;
                 self.request_activation(node, target);
             }
         }
+    }
+
+    /// The replica restarts with another release once it is ready to stop (rule K20).
+    fn stop_cleanly(&mut self, node: usize) {
+        self.log(|| format!("replica {} is asked to stop", node + 1));
+        self.coverage.inject(Scenario::RollingUpgrade);
+        self.replicas[node].process.iter().for_each(|process| process.node.request_stop());
+        self.wake(node);
     }
 
     fn replace_release(&mut self, node: usize) {

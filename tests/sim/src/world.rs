@@ -345,6 +345,7 @@ impl World {
 
         match skipped {
             Some(_) => self.coverage.inject_and_observe(Scenario::SkippedIteration),
+            None if self.replicas[node].is_copy => {}
             None if self.replicas[node].is_former => {
                 if let Some(former) = &mut self.former
                     && let Err(what) = former.check_turn(&mut self.replicas[node], &self.shape)
@@ -370,6 +371,11 @@ impl World {
             }
             self.queue.schedule(back_at.max(self.now + 1), WorldEvent::Restart(node));
             return;
+        }
+
+        if self.replicas[node].process.as_ref().is_some_and(|it| it.node.is_ready_to_stop()) {
+            self.crash(node, Survival::Everything);
+            return self.restart(node);
         }
 
         self.exchange(node);

@@ -192,7 +192,7 @@ fn a_rejected_replica_receives_the_reason() {
     until("the more specific reason arrived", || {
         a.turn();
         b.turn();
-        b.transport.status(A).last_error.contains("lost its majority and was recovered")
+        b.transport.status(A).last_error.contains("was recovered or restored")
     });
 
     // The connection succeeds after the cluster ID was corrected, without a restart.

@@ -3,10 +3,8 @@
 use super::tls::{OTHER, REPLICA, tls};
 use super::{A, B, Running, options, until};
 use crate::{Secret, TcpOptions, TcpTransport, Tls};
-use quorate_consensus::NodeId;
-use quorate_transport::{Event, Transport};
-use socket2::{Domain, Socket, Type};
-use std::net::SocketAddr;
+use quorate_consensus::{Incarnation, NodeId};
+use quorate_transport::{Channel, Event, Transport};
 
 const LOST: u64 = 7;
 const SUCCESSOR: u64 = 8;
@@ -77,29 +75,53 @@ fn dialing_replica_hears() {
     }
 }
 
+/// A recovered copy can dial the original from anywhere.
 #[test]
-fn dialed_replica_hears() {
+fn dialed_replica_ignores_the_news() {
     for credentials in [Credentials::default(), secret("secret"), certificate(REPLICA)] {
         for ids in [[A, B], [B, A]] {
             let (mut old, mut new) = pair(ids, &credentials, &credentials);
-            // A socket that is bound but doesn't listen refuses connections.
-            let closed = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-            closed.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
-            if credentials.tls.is_some() {
-                // The host to check the certificate against.
-                let address = closed.local_addr().unwrap().as_socket().unwrap();
-                old.transport.add_peer(ids[1], &address.to_string()).unwrap();
-            }
             dial(&mut new, &old);
-            assert!(hears(&mut old, &mut new));
-
             until("the dialer knows why", || {
                 old.turn();
                 new.turn();
                 new.transport.status(ids[0]).last_error.contains("still has the old data")
             });
+            old.turn();
+            assert!(!has_heard(&old) && old.epochs().is_empty());
         }
     }
+}
+
+/// The epoch of the control channel, if it is up.
+fn control_epoch(end: &Running) -> Option<Incarnation> {
+    end.events.iter().fold(None, |epoch, event| match event {
+        Event::LinkUp { channel: Channel::Control, incarnation, .. } => Some(*incarnation),
+        Event::LinkDown { channel: Channel::Control, .. } => None,
+        _ => epoch,
+    })
+}
+
+/// The hosts of shards have no cluster ID that would keep a copy out.
+#[test]
+fn peer_at_the_address_displaces_a_copy() {
+    let [mut own, mut copy, mut real] = [A, B, B].map(|id| start(id, 0, &secret("secret")));
+    dial(&mut own, &real);
+    dial(&mut copy, &own);
+    until("the copy is connected", || {
+        own.turn();
+        copy.turn();
+        control_epoch(&own).is_some()
+    });
+    let copys_epoch = control_epoch(&own).unwrap();
+    assert!(!own.transport.is_at_address(B, copys_epoch));
+
+    dial(&mut real, &own);
+    until("the real peer is connected", || {
+        [&mut own, &mut copy, &mut real].into_iter().for_each(Running::turn);
+        assert!(!own.transport.is_at_address(B, copys_epoch));
+        control_epoch(&own).is_some_and(|epoch| own.transport.is_at_address(B, epoch))
+    });
 }
 
 #[test]
@@ -126,23 +148,6 @@ fn news_needs_the_credentials() {
     for (ours, theirs) in mismatches {
         let (mut old, mut new) = pair([B, A], &ours, &theirs);
         dial(&mut old, &new);
-        assert!(!hears(&mut old, &mut new));
-
-        let (mut old, mut new) = pair([A, B], &ours, &theirs);
-        dial(&mut new, &old);
-        assert!(!hears(&mut old, &mut new));
-    }
-}
-
-/// The same CA may sign the certificates of clients.
-#[test]
-fn news_needs_a_members_certificate() {
-    for address in [None, Some("127.0.0.9:1")] {
-        let (mut old, mut new) = pair([A, B], &certificate(REPLICA), &certificate(REPLICA));
-        if let Some(address) = address {
-            old.transport.add_peer(B, address).unwrap();
-        }
-        dial(&mut new, &old);
         assert!(!hears(&mut old, &mut new));
     }
 }

@@ -6,7 +6,7 @@ use crate::WIRE_VERSIONS;
 use crate::integrity::{word32, word64};
 use bytes::Bytes;
 use quorate_consensus::{
-    Address, Ballot, Entry, Incarnation, MemberChange, Message, NodeId, Origin, Run, Slot,
+    Address, Ballot, Entry, Incarnation, Lineage, MemberChange, Message, NodeId, Origin, Run, Slot,
     SourceState, Value, ValueKind, checksum,
 };
 
@@ -127,6 +127,11 @@ struct Cursor {
 }
 
 impl Cursor {
+    fn source(&mut self) -> Result<u64, DecodeError> {
+        let missing = DecodeError::Malformed("the cluster of its backup is missing");
+        Some(self.u64()?).filter(|cluster| *cluster != 0).ok_or(missing)
+    }
+
     fn origin(&mut self) -> Result<Option<Origin>, DecodeError> {
         let slot = self.slot()?;
         let digest = self.u64()?;
@@ -224,12 +229,19 @@ impl Cursor {
                 state_digest: self.u64()?,
                 state_format: self.u32()?,
             },
-            kind::FRESH => Message::Fresh {
+            kind::FRESH | kind::FRESH_WITH_SOURCE => Message::Fresh {
+                source: if kind == kind::FRESH { 0 } else { self.source()? },
                 incarnation: Incarnation(self.u64()?),
                 origin: self.origin()?,
                 protocol: self.u16()?,
                 application: self.rest(),
             },
+            kind::LINEAGE => Message::Lineage(Lineage {
+                cluster: self.u64()?,
+                round: self.u64()?,
+                is_restored: self.flag()?,
+                predecessors: (0..self.u32()?).map(|_| self.u64()).collect::<Result<_, _>>()?,
+            }),
             kind::INIT => Message::Init { cluster: self.u64()? },
             kind::BOOTSTRAP_RECORD => Message::BootstrapRecord {
                 data_channel: Incarnation(self.u64()?),

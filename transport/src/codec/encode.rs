@@ -63,7 +63,9 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::ReadIndex { .. } | Message::CopyRequest { .. } | Message::Init { .. } => 8,
         Message::Copies { .. } => 4,
         Message::VoteSeen { .. } => 24,
-        Message::Fresh { application, .. } => 34 + application.len(),
+        Message::Fresh { source: 0, application, .. } => 34 + application.len(),
+        Message::Fresh { application, .. } => 42 + application.len(),
+        Message::Lineage(lineage) => 21 + 8 * lineage.predecessors.len(),
         Message::Digest { .. } => 52,
         Message::ReadIndexReply { .. } => 25,
         Message::BootstrapRecord { document, application, .. } => {
@@ -100,7 +102,9 @@ fn kind_of(message: &Message) -> u8 {
         Message::Forward { .. } => kind::FORWARD,
         Message::ReadIndex { .. } => kind::READ_INDEX,
         Message::ReadIndexReply { .. } => kind::READ_INDEX_REPLY,
-        Message::Fresh { .. } => kind::FRESH,
+        Message::Fresh { source: 0, .. } => kind::FRESH,
+        Message::Fresh { .. } => kind::FRESH_WITH_SOURCE,
+        Message::Lineage(_) => kind::LINEAGE,
         Message::Init { .. } => kind::INIT,
         Message::BootstrapRecord { .. } => kind::BOOTSTRAP_RECORD,
         Message::ClientAddress { .. } => kind::CLIENT_ADDRESS,
@@ -190,7 +194,10 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             }
             into.put_u32_le(*state_format);
         }
-        Message::Fresh { incarnation, origin, protocol, application } => {
+        Message::Fresh { incarnation, origin, source, protocol, application } => {
+            if *source != 0 {
+                into.put_u64_le(*source);
+            }
             // Slot 0 stands for an empty directory.
             into.put_u64_le(incarnation.0);
             into.put_u64_le(origin.map_or(0, |origin| origin.slot.0));
@@ -199,6 +206,13 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             into.put_u32_le(origin.map_or(0, |origin| origin.application_version));
             into.put_u16_le(*protocol);
             into.put_slice(application);
+        }
+        Message::Lineage(lineage) => {
+            into.put_u64_le(lineage.cluster);
+            into.put_u64_le(lineage.round);
+            into.put_u8(u8::from(lineage.is_restored));
+            into.put_u32_le(lineage.predecessors.len() as u32);
+            lineage.predecessors.iter().for_each(|cluster| into.put_u64_le(*cluster));
         }
         Message::Init { cluster } => into.put_u64_le(*cluster),
         Message::BootstrapRecord { data_channel, document, application } => {

@@ -65,6 +65,9 @@ mod kind {
     pub(super) const LEAD: u8 = 32;
     pub(super) const INIT: u8 = 33;
     pub(super) const CLIENT_ADDRESS: u8 = 34;
+    /// `FRESH`, preceded by the cluster that its backup was taken from.
+    pub(super) const FRESH_WITH_SOURCE: u8 = 35;
+    pub(super) const LINEAGE: u8 = 36;
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@ use super::*;
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use quorate_consensus::{
-    Address, Ballot, Entry, Incarnation, MemberChange, Message, NodeId, Origin, Run, Slot,
+    Address, Ballot, Entry, Incarnation, Lineage, MemberChange, Message, NodeId, Origin, Run, Slot,
     SourceState, Value, ValueKind,
 };
 
@@ -111,11 +111,18 @@ fn messages() -> impl Strategy<Value = Message> {
                     protocol,
                     application_version: word as u32,
                 }),
+                source: origin.map_or(0, |(_, digest, _)| digest),
                 protocol: word as u16,
                 application: word.to_string().into(),
             }
         ),
         any::<u64>().prop_map(|cluster| Message::Init { cluster }),
+        any::<(u64, Vec<u64>, bool, u64)>().prop_map(
+            |(cluster, predecessors, is_restored, round)| {
+                let lineage = Lineage { cluster, predecessors, is_restored, round };
+                Message::Lineage(lineage)
+            }
+        ),
         blobs().prop_map(|address| Message::ClientAddress { address }),
         (any::<u64>(), blobs()).prop_map(|(epoch, document)| Message::BootstrapRecord {
             data_channel: Incarnation(epoch),

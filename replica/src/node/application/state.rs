@@ -3,7 +3,7 @@
 use super::task::{Machine, Summary, Task, Work};
 use crate::checkpoint::view::CheckpointView;
 use crate::node::environment::Environment;
-use crate::node::integrity::divergence::{Agreement, Divergence};
+use crate::node::integrity::divergence::Divergence;
 use crate::node::log::ReplicaLog;
 use crate::node::requests::reads::ReadTask;
 use crate::node::requests::sessions::GroupOutcome;
@@ -21,6 +21,7 @@ use quorate_consensus::{Entry, Nanos, Paxos, PersistNumber, Slot, Value, Version
 use quorate_pmem_log::LogError;
 use std::collections::VecDeque;
 use std::mem;
+use std::sync::atomic::Ordering;
 
 /// How long a task may run before the status reports it.
 const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
@@ -55,10 +56,10 @@ enum State {
     Running { slot: Option<Slot>, since: Nanos },
     /// It was dropped after a panic or a storage error. Only a restart leaves this state.
     Failed(Box<Problem>),
-    /// Its state is older than any version that it supports. That counts as a failure until a
-    /// peer's snapshot has arrived (rule V5). `at_least` is a slot with a supported version, once
-    /// we know one.
-    TooOld { machine: Box<Machine>, problem: Box<Problem>, at_least: Option<Slot> },
+    /// Its state is older than any version that it supports (rule V5), or its replay has differed
+    /// (rule D5). That counts as a failure until a peer's snapshot has arrived. `at_least` is a slot
+    /// after the cause, once we know one.
+    AwaitingSnapshot { machine: Box<Machine>, problem: Box<Problem>, at_least: Option<Slot> },
 }
 
 /// The next value activates a protocol version that this replica does not support.
@@ -113,6 +114,7 @@ impl Application {
                 outcomes: Vec::new(),
                 reads: ReadTask::default(),
                 clock_start: None,
+                is_comparable: false,
                 compared: None,
                 is_durable,
             })),
@@ -165,6 +167,11 @@ impl Application {
         self.capabilities.checkpoint_format
     }
 
+    /// Takes no more views for comparisons (rule D7).
+    pub(crate) fn stop_comparing(&mut self) {
+        self.capabilities.checkpoint_format = None;
+    }
+
     pub(crate) fn is_outdated(&self) -> bool {
         self.outdated
     }
@@ -195,41 +202,52 @@ impl Application {
             || matches!(self.state, State::Running { since, .. } if now.since(since) >= LONG_TASK)
     }
 
-    /// Drops the state machine. No task starts after this.
+    /// Drops the state machine, unless a peer's snapshot would help. No task starts after this.
     pub(crate) fn fail(&mut self, problem: Problem) {
-        let is_too_old = matches!(problem, Problem::UnsupportedVersion(it) if it.is_too_old());
+        let can_be_replaced = match problem {
+            Problem::UnsupportedVersion(unsupported) => unsupported.is_too_old(),
+            Problem::ReplayDiffers { .. } => self.capabilities.has_checkpoints,
+            _ => false,
+        };
         let problem = Box::new(problem);
         match mem::replace(&mut self.state, State::Failed(problem.clone())) {
-            State::Idle(machine) if is_too_old => {
-                self.state = State::TooOld { machine, problem, at_least: None };
+            State::Idle(mut machine) if can_be_replaced => {
+                machine.outcomes.clear();
+                machine.compared = None;
+                self.state = State::AwaitingSnapshot { machine, problem, at_least: None };
             }
-            State::Idle(machine) | State::TooOld { machine, .. } => machine.discard(),
+            State::Idle(machine) | State::AwaitingSnapshot { machine, .. } => machine.discard(),
             State::Running { .. } | State::Failed(_) => {}
         }
     }
 
     pub(crate) fn failure(&self) -> Option<&Problem> {
         match &self.state {
-            State::Failed(problem) | State::TooOld { problem, .. } => Some(problem),
+            State::Failed(problem) | State::AwaitingSnapshot { problem, .. } => Some(problem),
             State::Idle(_) | State::Running { .. } => None,
         }
     }
 
-    pub(crate) fn is_too_old(&self) -> bool {
-        matches!(self.state, State::TooOld { .. })
+    /// Whether the replay has differed, and no snapshot has arrived yet.
+    pub(crate) fn has_wrong_replay(&self) -> bool {
+        matches!(self.failure(), Some(Problem::ReplayDiffers { .. }))
     }
 
-    /// The oldest snapshot that would bring a state that is too old up to a supported version.
+    pub(crate) fn awaits_snapshot(&self) -> bool {
+        matches!(self.state, State::AwaitingSnapshot { .. })
+    }
+
+    /// The oldest snapshot that would end the failure.
     pub(crate) fn snapshot_needed(&self) -> Option<Slot> {
-        let State::TooOld { at_least, .. } = self.state else { return None };
+        let State::AwaitingSnapshot { at_least, .. } = self.state else { return None };
         at_least
     }
 
-    /// Makes a state machine whose state was too old available for a restore.
+    /// Makes a state machine that has waited for this snapshot available for a restore.
     pub(crate) fn on_snapshot_received(&mut self) {
         let placeholder = State::Running { slot: None, since: Nanos(0) };
         self.state = match mem::replace(&mut self.state, placeholder) {
-            State::TooOld { machine, .. } => State::Idle(machine),
+            State::AwaitingSnapshot { machine, .. } => State::Idle(machine),
             other => other,
         };
     }
@@ -245,7 +263,7 @@ impl Application {
             (elapsed >= SLOW_TASK).then_some(elapsed.0 / 1_000_000_000)
         };
         match self.state {
-            State::Failed(_) | State::TooOld { .. } => self.failure().cloned(),
+            State::Failed(_) | State::AwaitingSnapshot { .. } => self.failure().cloned(),
             State::Idle(_) if let Some(cause) = self.restore_error.clone() => {
                 Some(Problem::SnapshotNotRestored { cause })
             }
@@ -305,7 +323,7 @@ impl Application {
         let UnstableOptions { cache_bytes_max, window_bytes_max, .. } = env.options.unstable;
         let is_applying = || core.next_to_apply().is_some() && !self.has_failed();
         core.window_bytes() > cache_bytes_max + window_bytes_max.saturating_mul(2)
-            && (!self.is_idle() || divergence.agreement == Agreement::Rebuilding || is_applying())
+            && (!self.is_idle() || divergence.is_rebuilding() || is_applying())
     }
 
     /// Frees chosen values that are waiting to be applied, so that they are read from the log
@@ -333,10 +351,12 @@ impl Application {
             core.release_chosen_values(core.commit_slot());
         }
         let versions = self.versions();
-        if let State::TooOld { at_least, .. } = &mut self.state
+        if let State::AwaitingSnapshot { at_least, .. } = &mut self.state
             && versions.contains(core.application_version())
+            && let Some((row, _)) = core.other_leader().and_then(|leader| core.peer_row(leader))
         {
-            at_least.get_or_insert(core.commit_slot());
+            // The release that the peers run may have executed more since this replica stopped.
+            at_least.get_or_insert(row.commit_slot.max(core.commit_slot()));
         }
         // A full log has its own reason to give up the leadership.
         if !log.is_full() {
@@ -348,7 +368,8 @@ impl Application {
         self.leader_eligible = env.options.internal.leader_eligible.get()
             && !self.has_failed()
             && self.restore_error.is_none()
-            && divergence.is_trusted();
+            && divergence.is_trusted()
+            && !env.shared.stopping.load(Ordering::Acquire);
     }
 }
 
@@ -408,6 +429,7 @@ impl Application {
         let is_last = env.buggify(Point::ShortApply);
         let bytes = if is_last { usize::MAX } else { value.bytes.len().max(VALUE_BYTES_MIN) };
         self.machine().value = value.clone();
+        self.machine().is_comparable = self.capabilities.checkpoint_format.is_some();
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         Ok(Some(Work::Apply(slot)))
     }

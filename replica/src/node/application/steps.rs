@@ -6,8 +6,6 @@
 use super::state::UnsupportedProtocol;
 use super::task::{Frozen, Task, Work};
 use crate::checkpoint::{Contents, Job, StoredPosition};
-use crate::node::integrity::divergence::Agreement;
-use crate::node::integrity::replay_check::replay_problem;
 use crate::node::parts::{Parts, Running};
 use crate::node::requests::reads::Read;
 use crate::node::requests::sessions::Moment;
@@ -50,6 +48,9 @@ impl Running<'_> {
         }
         if self.parts.checkpoints.needs_view() {
             return Some(Work::Freeze(Frozen::View(Ok(None))));
+        }
+        if self.parts.divergence.is_rebuilding() || self.parts.shutdown.has_ended_service() {
+            return None;
         }
         if self.has_reads() {
             self.release_reads();
@@ -168,16 +169,13 @@ impl Running<'_> {
             replay_check,
             ..
         } = self.parts;
-        let finished = application.finish(task, self.core, env.now()).and_then(|finished| {
-            let digest = application.summary().digest;
-            match finished.0 {
-                Work::Apply(slot) if !replay_check.on_applied(Sample { slot, digest }) => {
-                    Err(replay_problem(slot, log.get()))
-                }
-                _ => Ok(finished),
+        let (work, started_at) = match application.finish(task, self.core, env.now()) {
+            Ok((Work::Apply(slot), _))
+                if !replay_check
+                    .on_applied(Sample { slot, digest: application.summary().digest }) =>
+            {
+                return self.on_replay_differs(slot);
             }
-        });
-        let (work, started_at) = match finished {
             Ok(finished) => finished,
             Err(problem) => {
                 self.parts.fail_application(problem);
@@ -253,7 +251,7 @@ impl Running<'_> {
         application.wake_subscribers();
 
         if let Some((view, format)) = application.take_compared() {
-            divergence.digests.states.on_begun(slot);
+            divergence.states.on_begun(slot);
             checkpoints.comparisons.on_compared(now.since(started_at));
             checkpoints.worker().submit(Job::Digest { slot, format, view });
         }
@@ -261,9 +259,8 @@ impl Running<'_> {
 
     /// Stages the next committed value, if this iteration's budget allows another.
     fn next_committed(&mut self) -> Option<Work> {
-        let Parts { application, checkpoints, divergence, env, log, metrics, .. } = self.parts;
+        let Parts { application, checkpoints, env, log, metrics, .. } = self.parts;
         if application.is_outdated()
-            || divergence.agreement == Agreement::Rebuilding
             || application.is_budget_spent(metrics.counters.commands_applied)
         {
             return None;

@@ -26,6 +26,8 @@ pub(super) struct Machine {
     pub(super) reads: ReadTask,
     /// See [`crate::client::shared::Shared::clock_start`].
     pub(super) clock_start: Option<Instant>,
+    /// Whether this replica takes part in comparisons of the states.
+    pub(super) is_comparable: bool,
     /// The state after the applied value, if that starts a comparison (rule D4).
     pub(super) compared: Option<CheckpointView>,
     pub(super) is_durable: bool,
@@ -156,13 +158,21 @@ impl Task {
 
     /// Runs the state machine. If it panics, the task fails but the thread continues.
     pub fn run(&mut self) {
-        let Machine { state, value, outcomes, reads, clock_start, compared, is_durable } =
-            &mut *self.machine;
+        let Machine {
+            state,
+            value,
+            outcomes,
+            reads,
+            clock_start,
+            is_comparable,
+            compared,
+            is_durable,
+        } = &mut *self.machine;
         let work = || {
             match &mut self.work {
                 Work::Apply(slot) => {
                     state.apply(*slot, value, outcomes)?;
-                    if state.is_compared {
+                    if state.is_compared && *is_comparable {
                         // A panic here only loses this comparison, just as it would only lose a
                         // checkpoint.
                         *compared = guard(|| state.checkpoint()).ok().flatten();

@@ -23,7 +23,7 @@ pub(super) enum Urgency {
     Periodic,
     /// A caller or a peer is waiting for it.
     Requested,
-    /// Writes will stop unless it frees disk space, so it doesn't wait for any peer.
+    /// It frees disk space that writes need, or the replica is stopping, so it waits for no peer.
     Immediate,
 }
 

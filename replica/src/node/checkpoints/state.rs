@@ -101,6 +101,8 @@ pub(crate) struct Checkpoints {
     has_corruption: bool,
     /// Whether a peer is waiting for a newer checkpoint.
     is_wanted: bool,
+    /// Whether the replica is stopping, and has not begun its last checkpoint yet.
+    is_last_wanted: bool,
     receivers: Receivers,
     lull: Lull,
     stagger: Stagger,
@@ -160,6 +162,7 @@ impl Checkpoints {
             requests: Vec::new(),
             has_corruption: false,
             is_wanted: false,
+            is_last_wanted: false,
             receivers: Receivers::default(),
             lull: Lull::default(),
             stagger: Stagger::default(),
@@ -330,6 +333,16 @@ impl Checkpoints {
         answer(&mut self.requests, &Err(failure));
     }
 
+    /// Makes one more checkpoint due, which waits for no peer (rule K20).
+    pub(crate) fn want_last(&mut self) {
+        self.is_last_wanted = true;
+    }
+
+    /// Whether a checkpoint has started, and has not ended yet.
+    pub(crate) fn is_in_progress(&self) -> bool {
+        !matches!(self.phase, Phase::Idle)
+    }
+
     /// The scrub has found a corrupt checkpoint, which a new one must replace.
     pub(crate) fn on_corruption_found(&mut self) {
         self.has_corruption = true;
@@ -365,7 +378,9 @@ impl Checkpoints {
 
         let is_due =
             self.newest_is_useless(cluster) || self.is_due_by_policy(now, applied, log_bytes);
-        if self.requests.is_empty() && !(is_due && now >= self.retry_at) {
+        if self.is_last_wanted && !self.fetch.is_active() {
+            Some(Urgency::Immediate)
+        } else if self.requests.is_empty() && !(is_due && now >= self.retry_at) {
             None
         } else if self.space.needs_checkpoint() {
             Some(Urgency::Immediate)
@@ -379,6 +394,7 @@ impl Checkpoints {
     /// Starts the checkpoint that is due, so that [`Self::needs_view`] becomes true.
     pub(super) fn start(&mut self) {
         self.phase = Phase::AwaitingView;
+        self.is_last_wanted = false;
     }
 
     pub(super) fn stagger(&self) -> &Stagger {

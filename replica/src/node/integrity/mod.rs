@@ -2,5 +2,6 @@
 
 pub(super) mod divergence;
 pub(super) mod replay_check;
+mod rollback;
 pub(super) mod scrub;
 mod steps;

@@ -1,25 +1,30 @@
 //! The event loop steps that compare this replica's state with its peers' and scrub its disk.
 
+use super::replay_check::replay_problem;
 use super::scrub::Position;
 use crate::checkpoint::Job;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
-use crate::node::integrity::divergence::Agreement;
+use crate::node::integrity::divergence::{Agreement, Electorate, Encoding};
 use crate::node::parts::{Parts, Running};
 use crate::options::nanos;
 use crate::state::digests::Sample;
+use crate::state::state_digests::UNDECLARED_FORMAT;
+use crate::status::Problem;
 use quorate_consensus::batch::CompareStates;
 use quorate_consensus::{Ballot, Incarnation, Nanos, NodeId, Slot};
-use quorate_pmem_log::{Diverged, Durability};
+use quorate_pmem_log::{Diverged, Durability, REPLACED_BACKUP};
 
-/// How long after a restart `ready` waits for the peers to confirm a state that had diverged.
+/// How long after a restart `ready` waits for the peers to confirm or replace a doubtful state.
 const VERDICT_TIME: Nanos = Nanos::from_millis(10_000);
+/// The source of [`Problem::StateReplaced`].
+const REPLACEMENTS: &str = "quorate.replacement";
 
 impl Parts {
     /// The digest up to which a restart can replay without a quorum, and the newest one.
     pub(crate) fn replies_to_record(&self) -> [Sample; 2] {
         [self.log.get().commit_slot(), Slot(u64::MAX)]
-            .map(|slot| self.divergence.digests.reproducible(slot))
+            .map(|slot| self.divergence.reproducible(slot))
     }
 }
 
@@ -28,14 +33,13 @@ impl Running<'_> {
     pub(crate) fn request_comparison(&mut self) {
         let now = self.parts.env.now();
         let Parts { application, checkpoints, divergence, .. } = self.parts;
-        let states = &mut divergence.digests.states;
-        if !states.is_request_due(now) {
+        if !divergence.is_comparison_due(now) {
             return;
         }
 
         // Rule D4. All replicas take their views at once, so our own view must first show what that
         // costs. Only a replica that is out of service needs the comparison at any price.
-        if states.diverged_at().is_none() && states.yielded_at().is_none() {
+        if !divergence.doubts_state() {
             let budget = &checkpoints.comparisons;
             if checkpoints.awaits_view()
                 || budget.may_be_outdated(self.core.applied_slot(), application.is_idle())
@@ -48,11 +52,11 @@ impl Running<'_> {
                      because it blocks commands on all of them at once. To compare more often, \
                      make the state machine's `checkpoint` return in less than 250 ms"
                 );
-                return states.on_requested(now);
+                return divergence.states.on_requested(now);
             }
         }
         if self.send_control(CompareStates.to_group()) {
-            self.parts.divergence.digests.states.on_requested(now);
+            self.parts.divergence.states.on_requested(now);
         }
     }
 
@@ -63,22 +67,19 @@ impl Running<'_> {
             return;
         }
         let members = self.core.configurations().latest();
-        if let Some(message) = self.parts.divergence.digests.poll_message(
-            self.core.node(),
-            members,
-            self.parts.env.now(),
-        ) {
+        let (own, now) = (self.core.node(), self.parts.env.now());
+        if let Some(message) = self.parts.divergence.poll_message(own, members, now) {
             for peer in self.core.peer_nodes() {
                 self.parts.links.post(peer, &message);
             }
         }
-        self.stop_if_diverged();
+        self.judge_state();
     }
 
     pub(crate) fn on_digests(&mut self, from: NodeId, newest: Sample, confirmed: Sample) {
         self.parts.divergence.digests.on_samples(from, newest, confirmed, self.parts.env.now());
         if self.parts.replay_check.is_done() {
-            self.stop_if_diverged();
+            self.judge_state();
         }
     }
 
@@ -89,18 +90,25 @@ impl Running<'_> {
         let Some(diverged) = log.recovered().diverged else { return };
         divergence.verdict_due = env.now() + VERDICT_TIME;
         let slot = log.recovered().last_slot.max(checkpoints.newest_slot());
-        let digests = &mut divergence.digests;
-        match diverged {
-            Diverged::FromMajority => digests.suspect(slot),
-            Diverged::FromLeader => digests.yield_from(slot),
-        }
-        if application.checkpoint_format().is_some() {
-            match diverged {
-                Diverged::FromMajority => digests.states.suspect(slot),
-                Diverged::FromLeader => digests.states.yield_from(slot),
-            }
-        }
-        self.stop_if_diverged();
+        let agreement = match diverged {
+            Diverged::FromMajority => Agreement::Diverged(slot),
+            Diverged::FromLeader => Agreement::Yielded(slot),
+        };
+        let format = application.checkpoint_format();
+        divergence.resume(agreement, format.is_some_and(|format| format != UNDECLARED_FORMAT));
+        self.follow_verdict(Agreement::Trusted);
+        self.judge_state();
+    }
+
+    /// The replay has not reproduced the replies up to `slot`, so the state must come from a peer
+    /// (rule D5).
+    #[cold]
+    pub(crate) fn on_replay_differs(&mut self, slot: Slot) {
+        let Parts { divergence, env, log, .. } = self.parts;
+        divergence.verdict_due = env.now() + VERDICT_TIME;
+        let problem = replay_problem(slot, log.get());
+        self.parts.fail_application(problem);
+        self.report_application();
     }
 
     /// Stores the digests that the next start must reproduce (rule D5).
@@ -109,17 +117,41 @@ impl Running<'_> {
         self.parts.replay_check.record(self.parts.log.get(), self.record.cluster, samples);
     }
 
-    fn stop_if_diverged(&mut self) {
-        let Parts { divergence, env, .. } = self.parts;
-        let members = self.core.configurations().latest();
+    fn judge_state(&mut self) {
+        let Parts { application, divergence, env, .. } = self.parts;
+        let (agreement, encoding) = (divergence.agreement(), divergence.encoding());
         let within = nanos(env.options.election_timeout_max());
-        let is_reachable = |peer| self.core.is_peer_reachable(peer, within);
-        divergence.digests.states.compare(self.core.node(), members, is_reachable);
-        divergence.digests.defer_to(self.core.leader(), members, env.now());
+        let seen = Electorate {
+            own: self.core.node(),
+            members: self.core.configurations().latest(),
+            leader: self.core.leader(),
+            is_reachable: &|peer| self.core.is_peer_reachable(peer, within),
+        };
+        divergence.judge(seen, env.now());
 
-        let was_outvoted = matches!(divergence.agreement, Agreement::Diverged(_));
-        let Some(agreement) = divergence.follow_digests() else { return };
-        let diverged = match agreement {
+        if divergence.encoding() == Encoding::Unstable && encoding != Encoding::Unstable {
+            tracing::info!(
+                "no longer comparing entire states with the peers, because the state machine \
+                 seems to encode equal states differently. Replies are still compared"
+            );
+            application.stop_comparing();
+            if encoding == Encoding::InDoubt {
+                env.shared.report_problems(REPLACEMENTS, Vec::new());
+            }
+        }
+        if divergence.agreement() != agreement {
+            self.follow_verdict(agreement);
+        }
+    }
+
+    /// Acts on an agreement that is no longer what it was `before`.
+    fn follow_verdict(&mut self, before: Agreement) {
+        let was_outvoted = matches!(before, Agreement::Diverged(_));
+        let diverged = match self.parts.divergence.agreement() {
+            Agreement::Replacing if before == Agreement::Trusted => {
+                tracing::warn!("this replica's state differs from the majority's; fetching theirs");
+                return self.report_application();
+            }
             Agreement::Diverged(slot) => {
                 tracing::error!(
                     %slot,
@@ -136,7 +168,7 @@ impl Running<'_> {
                 );
                 Some(Diverged::FromLeader)
             }
-            Agreement::Trusted | Agreement::Rebuilding => {
+            Agreement::Trusted | Agreement::Rebuilding | Agreement::Replacing => {
                 tracing::info!("this replica's state has been confirmed; serving clients again");
                 None
             }
@@ -177,14 +209,28 @@ impl Running<'_> {
     /// The state was restored from a checkpoint with this digest.
     pub(crate) fn on_state_replaced(&mut self, sample: Sample) {
         self.parts.replay_check.on_state_replaced(sample.slot);
-        if self.parts.divergence.on_state_replaced(sample) {
-            tracing::info!(
-                slot = %sample.slot,
-                "the state has been rebuilt; serving clients again"
-            );
-            self.core.set_diverged(false);
-            self.record_divergence(None);
+        let before = self.parts.divergence.agreement();
+        self.parts.divergence.on_state_replaced(sample);
+        if self.parts.divergence.agreement() == before {
+            return;
         }
+        tracing::info!(slot = %sample.slot, "the state has been rebuilt; serving clients again");
+        if before == Agreement::Replacing {
+            self.report_replacement(sample.slot);
+            return self.report_application();
+        }
+        self.core.set_diverged(false);
+        self.record_divergence(None);
+    }
+
+    /// Tells the operator that this replica has taken a peer's state without being asked to.
+    pub(crate) fn report_replacement(&mut self, slot: Slot) {
+        let medium = self.parts.log.get().shared_medium();
+        let is_kept =
+            medium.names().is_ok_and(|names| names.iter().any(|it| it == REPLACED_BACKUP));
+        let backup = is_kept.then(|| medium.path(REPLACED_BACKUP).display().to_string());
+        let problem = Problem::StateReplaced { slot, backup };
+        self.parts.env.shared.report_problems(REPLACEMENTS, vec![problem]);
     }
 
     /// Called when `from` reports that it received this durable vote from our directory.

@@ -32,8 +32,10 @@ impl Parts {
             Some(self.retirement.problem().map_or(Reason::LogFailed, |_| Reason::Retired))
         } else if self.application.has_failed() {
             Some(Reason::StateMachineFailed)
-        } else if !self.divergence.is_trusted() {
+        } else if self.divergence.has_ended_service() {
             Some(Reason::Diverged)
+        } else if self.shutdown.has_ended_service() {
+            Some(Reason::Stopped)
         } else {
             None
         }
@@ -251,7 +253,7 @@ impl Running<'_> {
         self.parts.clients.members = Some(MembersRequest::new(goal, reply, barrier, terms));
     }
 
-    pub(super) fn begin_barrier(&mut self, terms: Terms) -> Barrier {
+    pub(crate) fn begin_barrier(&mut self, terms: Terms) -> Barrier {
         let (passed, barrier) = oneshot::channel();
         let read = Read { queries: Queries::none(Reader::Barrier(passed)), terms };
         self.read(Consistency::Linearizable, read);

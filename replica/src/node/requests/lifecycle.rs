@@ -7,13 +7,12 @@
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::Terms;
-use crate::node::integrity::divergence::Agreement;
-use crate::node::parts::Running;
+use crate::node::parts::{Parts, Running};
 use crate::node::requests::members::{Barrier, REPEAT_INTERVAL};
 use crate::status::verdict::available_voters;
 use crate::status::{Availability, Problem, Severity};
 use quorate_consensus::batch::CommandLimit;
-use quorate_consensus::{Address, Configuration, MemberChange, Nanos, Slot};
+use quorate_consensus::{Address, Configuration, MemberChange, Nanos, RowFlags, Slot};
 use quorate_pmem_log::Durability;
 use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 
@@ -128,20 +127,16 @@ impl Running<'_> {
         }
     }
 
-    fn own_terms(&self) -> Terms {
+    pub(crate) fn own_terms(&self) -> Terms {
         let env = &self.parts.env;
         Terms { arrived_at: env.now(), ..Terms::new(env.shared.request_timeout) }
     }
 
     /// Why this replica will not serve until an operator intervenes.
     fn permanent_failure(&self) -> Option<Reason> {
-        let has_peers = self.core.peer_nodes().next().is_some();
         match self.parts.failure() {
-            // Rule V5: a peer may send a newer state.
-            Some(_) if self.parts.application.is_too_old() && has_peers => None,
-            Some(Reason::Diverged) if self.parts.divergence.agreement == Agreement::Rebuilding => {
-                None
-            }
+            Some(_) if self.may_get_snapshot() => None,
+            Some(Reason::Diverged) if self.parts.divergence.is_rebuilding() => None,
             Some(Reason::Diverged) if self.parts.env.now() < self.parts.divergence.verdict_due => {
                 None
             }
@@ -155,6 +150,17 @@ impl Running<'_> {
             }
             failure => failure,
         }
+    }
+
+    /// Whether a peer's state may yet end the state machine's failure (rules V5 and D5).
+    fn may_get_snapshot(&self) -> bool {
+        let Parts { application, divergence, env, .. } = &*self.parts;
+        let may_help = |peer| match self.core.peer_row(peer) {
+            _ if !application.has_wrong_replay() => true,
+            Some((row, _)) => !row.flags.has(RowFlags::STATE_MACHINE_FAILED),
+            None => env.now() < divergence.verdict_due,
+        };
+        application.awaits_snapshot() && self.core.peer_nodes().any(may_help)
     }
 
     fn check_ready(&mut self, barrier: &mut Option<Barrier>) -> Result<(), Reason> {

@@ -35,8 +35,12 @@ pub(crate) struct Candidate {
     pub(crate) incarnation: Incarnation,
     /// The backup in its directory, if any.
     pub(crate) origin: Option<Origin>,
+    /// The cluster that this backup was taken from, or 0.
+    pub(crate) source: u64,
     /// The newest protocol version that it supports.
     pub(crate) protocol: u16,
+    /// The newest application version that it supports.
+    pub(crate) version: u32,
 }
 
 /// A replica without a bootstrap record.
@@ -44,8 +48,6 @@ pub(crate) struct Candidate {
 pub(crate) struct Bootstrap {
     node: NodeId,
     members: Vec<NodeId>,
-    /// The application version of a cluster that this replica creates without a backup.
-    first_version: u32,
     /// Connected members that have no record.
     fresh: BTreeMap<NodeId, Candidate>,
     /// Peers that have connected to this replica although its options do not list them.
@@ -71,14 +73,8 @@ struct InitRequest {
 
 impl Bootstrap {
     /// `members` includes this replica, `node`.
-    pub(crate) fn new(
-        node: NodeId,
-        own: Candidate,
-        first_version: u32,
-        members: Vec<NodeId>,
-    ) -> Self {
+    pub(crate) fn new(node: NodeId, own: Candidate, members: Vec<NodeId>) -> Self {
         Self {
-            first_version,
             node,
             members,
             fresh: BTreeMap::from([(node, own)]),
@@ -164,8 +160,9 @@ impl Bootstrap {
         });
         let origin = self.fresh.values().find_map(|it| it.origin);
         let mut configuration = Configuration::of_voters(1, voters);
-        configuration.application_version =
-            origin.map_or(self.first_version, |origin| origin.application_version);
+        let newest = self.fresh.values().map(|it| it.version).min()?;
+        configuration.application_version = origin.map_or(newest, |it| it.application_version);
+        let source = self.fresh.values().map(|it| it.source).find(|source| *source != 0);
 
         // Older releases read the record only if it starts with their first protocol version.
         let protocol = self.fresh.values().map(|it| it.protocol).min();
@@ -176,7 +173,7 @@ impl Bootstrap {
             cluster: cluster | 1,
             configuration,
             recovered_from: None,
-            lost_earlier: Vec::new(),
+            lost_earlier: Vec::from_iter(source),
             origin,
         })
     }
@@ -265,8 +262,13 @@ impl Bootstrap {
             return None;
         }
         self.announce_at = now + ANNOUNCE_INTERVAL;
-        let Candidate { incarnation, origin, protocol } = self.fresh[&self.node];
-        Some(Message::Fresh { incarnation, origin, protocol, application })
+        Some(self.identification(application))
+    }
+
+    /// The message that says that this replica has no cluster.
+    pub(crate) fn identification(&self, application: Bytes) -> Message {
+        let Candidate { incarnation, origin, source, protocol, .. } = self.fresh[&self.node];
+        Message::Fresh { incarnation, origin, source, protocol, application }
     }
 }
 
@@ -290,13 +292,14 @@ mod tests {
     }
 
     fn candidate(node: u16, origin: Option<Origin>) -> Candidate {
-        Candidate { incarnation: member(node).incarnation, origin, protocol: PROTOCOL_NAMED_DATA }
+        let incarnation = member(node).incarnation;
+        Candidate { incarnation, origin, source: 0, protocol: PROTOCOL_NAMED_DATA, version: 3 }
     }
 
     /// Replica `node` of three, after all have announced themselves.
     fn complete(node: u16) -> Bootstrap {
         let mut bootstrap =
-            Bootstrap::new(NodeId(node), candidate(node, None), 1, (1..=3).map(NodeId).collect());
+            Bootstrap::new(NodeId(node), candidate(node, None), (1..=3).map(NodeId).collect());
         for other in [1, 2, 3, 9] {
             bootstrap.on_fresh(NOW, NodeId(other), candidate(other, None));
         }
@@ -325,6 +328,15 @@ mod tests {
         assert_eq!(first.record(NOW).unwrap().configuration.protocol, PROTOCOL_NAMED_DATA);
         first.on_fresh(NOW, NodeId(3), Candidate { protocol: 2, ..candidate(3, None) });
         assert_eq!(first.record(NOW).unwrap().configuration.protocol, 1);
+    }
+
+    // Rule V4.
+    #[test]
+    fn first_version_is_the_newest_common_one() {
+        let mut first = complete(1);
+        assert_eq!(first.record(NOW).unwrap().configuration.application_version, 3);
+        first.on_fresh(NOW, NodeId(3), Candidate { version: 2, ..candidate(3, None) });
+        assert_eq!(first.record(NOW).unwrap().configuration.application_version, 2);
     }
 
     // Rule N8.

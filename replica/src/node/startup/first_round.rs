@@ -10,16 +10,24 @@
 //! the rounds that the old cluster had reached at that timestamp.
 
 use crate::node::parts::Running;
-use quorate_consensus::FirstRound;
+use quorate_consensus::{FirstRound, Slot};
 
 impl Running<'_> {
-    /// Tells the core where its rounds begin.
-    pub(crate) fn report_first_round(&mut self) {
+    /// The last slot that the cluster has inherited, if it was recovered or restored.
+    fn inherited_slot(&self) -> Option<Slot> {
         // A recovery commits one more slot than it keeps.
         let recovered = self.record.recovered_from.map(|lost| lost.last.next());
-        let Some(inherited) = recovered.max(self.record.origin.map(|origin| origin.slot)) else {
-            return;
-        };
+        recovered.max(self.record.origin.map(|origin| origin.slot))
+    }
+
+    /// Whether this replica has promised a ballot of a recovered or restored cluster's own.
+    pub(crate) fn has_had_leader(&self) -> bool {
+        self.inherited_slot().is_some_and(|inherited| self.core.commit_slot() > inherited)
+    }
+
+    /// Tells the core where its rounds begin.
+    pub(crate) fn report_first_round(&mut self) {
+        let Some(inherited) = self.inherited_slot() else { return };
         let round = if self.core.commit_slot() > inherited {
             // A quorum has promised the ballot of this cluster's first leader.
             FirstRound::Any

@@ -29,6 +29,7 @@ use crate::node::requests::inbox::Inbox;
 use crate::node::requests::sessions::Sessions;
 use crate::node::requests::throttle::Throttle;
 use crate::node::retirement::Retirement;
+use crate::node::shutdown::Shutdown;
 use crate::node::startup::bootstrap::{Bootstrap, Candidate};
 use crate::node::startup::error::NodeError;
 use crate::node::status::report::{self, Metrics};
@@ -79,9 +80,10 @@ impl Parts {
 
         let links = Links::open(transport, LinkOptions::of(&options))?;
         let waker = links.transport.waker();
-        let capabilities =
+        let mut capabilities =
             Capabilities::of(&*machine, &options.internal).map_err(NodeError::StateMachine)?;
         let ownership = Ownership::open(&log, &options, &*machine)?;
+        capabilities.compare_by_default(ownership.kind());
         let supported = capabilities.has_checkpoints;
         let checkpoints =
             open_checkpoints(&options, &log, &recovered, &links, machine.as_mut(), supported)?;
@@ -122,6 +124,7 @@ impl Parts {
             clients: Clients::new(sessions),
             metrics,
             retirement: Retirement::default(),
+            shutdown: Shutdown::default(),
             was_member: false,
             checked_at: Nanos(0),
             requests_checked_at: Nanos(0),
@@ -148,10 +151,14 @@ impl Parts {
             return Err(NodeError::Backup);
         }
         tracing::info!("{}", Problem::NoCluster { missing: Vec::new() });
-        let protocol = self.env.options.protocol;
-        let own = Candidate { incarnation: identity.incarnation, origin, protocol };
-        let version = self.application.versions().oldest;
-        Ok(Phase::Bootstrapping(Bootstrap::new(*node, own, version, contacts.clone())))
+        let own = Candidate {
+            incarnation: identity.incarnation,
+            origin,
+            source: self.checkpoints.head_at_start().map_or(0, |head| head.entered),
+            protocol: self.env.options.protocol,
+            version: self.application.versions().newest,
+        };
+        Ok(Phase::Bootstrapping(Bootstrap::new(*node, own, contacts.clone())))
     }
 
     /// Checks that this binary can run the state that the replica resumes from (rule V5).
@@ -239,6 +246,10 @@ impl Parts {
         let own = self.env.options.internal.addresses.iter().find(|at| at.node == core.node());
         if let Some(own) = own.filter(|own| !own.peer.is_empty()) {
             self.links.transport.advertise(&own.peer);
+        }
+        if record.recovered_from.is_some() {
+            let Internals { node, contacts, .. } = &self.env.options.internal;
+            self.links.watch(contacts.iter().copied().filter(|contact| contact != node).collect());
         }
         self.links.follow_membership(&mut core, self.env.now());
 
@@ -367,7 +378,7 @@ impl Parts {
         Ok(MembershipHistory { configurations: configurations.as_of(commit), incomplete_below })
     }
 
-    fn reject_peer(&mut self, peer: NodeId, reason: String) {
+    pub(crate) fn reject_peer(&mut self, peer: NodeId, reason: String) {
         tracing::error!(%peer, reason, "peer rejected");
         self.links.post(peer, &Message::Goodbye { to: peer, reason: reason.clone().into() });
         self.links.transport.flush();
@@ -479,7 +490,9 @@ impl Node {
                 }
             }
             (Phase::Running { core, .. }, Some(address)) => {
-                if core.on_unknown_peer(env.now(), peer) || retirement.is_messenger() {
+                if retirement.problem().is_none() && core.on_unknown_peer(env.now(), peer)
+                    || retirement.is_messenger()
+                {
                     links.open_peer(peer, &address);
                 }
             }
@@ -537,22 +550,41 @@ impl Node {
                     _ => {}
                 }
                 parts.log.fail(&error.to_string());
+                // A caller whose request fails now must find the cause in the status.
+                self.publish_status();
             }
         }
     }
 
-    /// Rejects `peer` unless it runs this application (rule V7). Returns whether it does.
-    pub(crate) fn accept_application(&mut self, peer: NodeId, application: &[u8]) -> bool {
+    /// Rejects `peer` unless it runs this application (rule V7). If it does, returns the newest
+    /// application version that it supports.
+    pub(crate) fn accept_application(&mut self, peer: NodeId, application: &[u8]) -> Option<u32> {
         let node = self.parts.env.options.internal.node;
-        let Err(mismatch) = self.parts.ownership.check_peer(node, peer, application) else {
-            return true;
+        let mismatch = match self.parts.ownership.check_peer(node, peer, application) {
+            Ok(version) => return Some(version),
+            Err(mismatch) => mismatch,
         };
         if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
             let problem = Problem::OtherApplication { peer, cause: mismatch.to_string() };
             bootstrap.refuse(self.parts.env.now(), problem);
         }
         self.parts.reject_peer(peer, mismatch.to_string());
-        false
+        None
+    }
+
+    /// A peer announced that it has no bootstrap record.
+    pub(crate) fn on_fresh(&mut self, from: NodeId, candidate: Candidate) {
+        let Parts { links, log, ownership, env, .. } = &mut self.parts;
+        match (&mut self.phase, log.recovered().identity.bootstrap_record.clone()) {
+            (_, Some(_)) if links.is_outsider(from) => {}
+            (_, Some(document)) => {
+                links.post_bootstrap_record(from, document, ownership.for_handshakes());
+            }
+            (Phase::Bootstrapping(bootstrap), None) => {
+                bootstrap.on_fresh(env.now(), from, candidate)
+            }
+            (Phase::Running { .. }, None) => {}
+        }
     }
 
     /// A peer sent its bootstrap record.
@@ -572,44 +604,26 @@ impl Node {
         self.join_cluster(document, theirs.clone());
 
         let Some(mut running) = self.running() else { return };
-        if theirs.lost_clusters().any(|lost| lost == running.record.cluster) {
-            return running.retire(theirs.cluster);
+        if running.record.cluster != theirs.cluster {
+            return running.on_other_cluster(from, &theirs);
         }
-        let Running { parts, record: ours, .. } = running;
-        if ours.cluster != theirs.cluster {
-            // The rejection may overtake our identification, which an old replica needs (rule N11).
-            let application = parts.ownership.for_handshakes();
-            parts.links.post_bootstrap_record(from, ours.encode(), application);
-            return parts.reject_peer(from, rejection(ours, &theirs));
+        let Running { parts, core, .. } = running;
+        if parts.retirement.problem().is_some() {
+            return;
+        }
+        if parts.links.is_outsider(from) {
+            // Rule N10. It is connected already, so the transport does not report it.
+            core.on_unknown_peer(parts.env.now(), from);
         }
         parts.links.on_identified(from, data_channel);
         parts.divergence.rollback.on_identified(from);
         // An idle peer has not received our digests since it started.
-        if let Some(digests) = parts.divergence.digests.message()
+        if let Some(digests) = parts.divergence.message()
             && parts.replay_check.is_done()
         {
             parts.links.post(from, &digests);
         }
     }
-}
-
-/// Explains why a peer from another cluster is rejected, and what to do about it. Both ends log
-/// this text, so it must not say "this replica".
-fn rejection(ours: &BootstrapRecord, theirs: &BootstrapRecord) -> String {
-    if ours.lost_clusters().any(|lost| lost == theirs.cluster) {
-        return format!(
-            "cluster {old:016x} lost its majority and was recovered as cluster {:016x}. Stop the \
-             replica that is still in cluster {old:016x}, move its data directory aside, restart \
-             it, and then add it as a member",
-            ours.cluster,
-            old = theirs.cluster
-        );
-    }
-    format!(
-        "the two replicas belong to different clusters ({:016x} and {:016x}); check the peer \
-         addresses and the data directories",
-        ours.cluster, theirs.cluster
-    )
 }
 
 fn open_checkpoints(

@@ -84,13 +84,13 @@ impl Parts {
     }
 
     fn divergence(&self) -> Option<Problem> {
-        match self.divergence.agreement {
+        match self.divergence.agreement() {
             Agreement::Diverged(slot) | Agreement::Yielded(slot) => {
                 Some(Problem::Diverged { slot, can_rebuild: self.checkpoints.are_supported() })
             }
-            Agreement::Rebuilding => Some(Problem::Rebuilding),
+            Agreement::Rebuilding | Agreement::Replacing => Some(Problem::Rebuilding),
             Agreement::Trusted => {
-                let (peer, slot) = self.divergence.digests.unsettled(self.env.now())?;
+                let (peer, slot) = self.divergence.unsettled(self.env.now())?;
                 Some(Problem::StatesDiffer { peer, slot })
             }
         }

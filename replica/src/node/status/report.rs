@@ -259,7 +259,7 @@ impl Node {
         status.clock_skew_ms = self.parts.time.clock_skew_ms(self.parts.env.clock);
         status.time_skew_ms = self.parts.time.skew_ms();
         status.log_blocked = self.parts.log.is_full() || self.parts.log.has_failed();
-        status.diverged = !self.parts.divergence.is_trusted();
+        status.diverged = self.parts.divergence.has_ended_service();
         status.problem = self.parts.problem(&self.phase);
         status.waiting_requests =
             self.parts.env.shared.quota.requests() + self.parts.clients.reads.len();

@@ -24,6 +24,9 @@ pub(crate) struct Vitals {
     /// give it neither the leadership nor a vote (rules E9, C5). It still campaigns, because a bad
     /// leader is better than none.
     pub(crate) is_unfit: bool,
+    /// Whether that fault lasts until somebody fixes it, so that a leader should hand over. A slow
+    /// disk or command does not count, because the core measures those against the successor's.
+    pub(crate) has_lasting_fault: bool,
     /// Whether the other healthy voters are a majority by themselves.
     has_healthy_majority: bool,
     next_directory_check: Nanos,
@@ -87,8 +90,8 @@ impl Parts {
 
         let vitals = &mut self.metrics.vitals;
         vitals.has_healthy_majority = has_healthy_majority(status);
-        vitals.is_unfit =
-            has_own_fault(status) || self.env.shared.health.find(Severity::NotReady).is_some();
+        vitals.has_lasting_fault = self.env.shared.health.find(Severity::NotReady).is_some();
+        vitals.is_unfit = has_own_fault(status) || vitals.has_lasting_fault;
         if std::mem::replace(&mut vitals.tag, tag) != tag {
             // The periodic checks send the tag, so a quiescent replica must not fall asleep yet.
             self.checked_at = Nanos(0);

@@ -48,6 +48,7 @@ impl Problem {
             TimeAhead { .. } => Severity::Degraded,
             LogUnreadable { .. }
             | ScrubFoundCorruption
+            | StateReplaced { .. }
             | CheckpointFailed { .. }
             | LogHeld { .. }
             | WritesSlowed { .. }

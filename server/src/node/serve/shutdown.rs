@@ -9,8 +9,9 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
-/// How long after a signal the replica waits for a running command. Draining the clients may take
-/// the first five seconds, and container runtimes kill the process after ten.
+/// How long after a signal the replica waits for a running command and its last checkpoint, unless
+/// `stop_timeout` is longer. Draining the clients may take the first five seconds, and container
+/// runtimes kill the process after ten.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Spawns a task that ends when the process is asked to stop.
@@ -77,9 +78,8 @@ pub(super) async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
             stopped.context("the replica panicked while stopping (please report this bug)")?;
         }
         Err(_) => tracing::warn!(
-            "the replica did not stop within {} s, probably because of a long command or a slow \
-             disk. Exiting anyway; the next start will recover as it does after a crash",
-            STOP_TIMEOUT.as_secs()
+            "the replica did not stop in time, probably because of a long command, a large state or \
+             a slow disk. Exiting anyway; the next start will recover as it does after a crash"
         ),
     }
     if failed {

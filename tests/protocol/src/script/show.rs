@@ -104,6 +104,7 @@ pub fn kind(message: &Message) -> &'static str {
         Message::Init { .. } => "Init",
         Message::BootstrapRecord { .. } => "BootstrapRecord",
         Message::ClientAddress { .. } => "ClientAddress",
+        Message::Lineage(_) => "Lineage",
         Message::Goodbye { .. } => "Goodbye",
         Message::SnapshotRequest { .. } => "SnapshotRequest",
         Message::SnapshotStatus { .. } => "SnapshotStatus",
@@ -168,6 +169,7 @@ pub fn message(message: &Message) -> String {
         | Message::Init { .. }
         | Message::BootstrapRecord { .. }
         | Message::ClientAddress { .. }
+        | Message::Lineage(_)
         | Message::SnapshotRequest { .. }
         | Message::SnapshotStatus { .. }
         | Message::SnapshotReply { .. }

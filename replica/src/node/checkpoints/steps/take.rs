@@ -8,7 +8,6 @@ use crate::client::outcome::{Failure, Reason};
 use crate::node::checkpoints::stagger::{Peer, Situation, Urgency};
 use crate::node::checkpoints::state::{Attempt, Observation};
 use crate::node::checkpoints::storage::{MembershipSnapshot, answer};
-use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::{Parts, Running};
 use crate::node::turn::CHECK_INTERVAL;
 use crate::options::nanos;
@@ -25,7 +24,7 @@ use std::io;
 impl Running<'_> {
     pub(crate) fn request_checkpoint(&mut self, reply: TimedReply<CheckpointTaken>) {
         if self.parts.application.checkpoint_format().is_some() {
-            self.parts.divergence.digests.states.want();
+            self.parts.divergence.states.want();
         }
         self.parts.checkpoints.request(reply);
         self.consider_checkpoint();
@@ -115,9 +114,7 @@ impl Running<'_> {
     }
 
     fn checkpoint_due(&mut self) -> Option<Urgency> {
-        if self.parts.checkpoints.is_busy()
-            || self.parts.divergence.agreement == Agreement::Rebuilding
-        {
+        if self.parts.checkpoints.is_busy() || self.parts.divergence.is_rebuilding() {
             return None;
         }
         self.restore_membership_history();
@@ -238,7 +235,7 @@ impl Running<'_> {
     /// Handles the result of a task that asked the state machine for a view at the applied slot.
     pub(crate) fn on_view(&mut self, view: Result<Option<CheckpointView>, Fault>) {
         let Parts { checkpoints, divergence, env, .. } = self.parts;
-        if divergence.agreement == Agreement::Rebuilding || checkpoints.will_restore() {
+        if divergence.is_rebuilding() || checkpoints.will_restore() {
             checkpoints.cancel_view();
         }
         match view {
@@ -263,7 +260,7 @@ impl Running<'_> {
             checkpoints.begin(preamble, view, self.core.checkpoint_barrier(), env.now());
         // Rule D4. A request has already asked for the comparison.
         if application.checkpoint_format().is_some() && self.core.is_leader() && !is_requested {
-            divergence.digests.states.on_checkpoint(slot);
+            divergence.states.on_checkpoint(slot);
         }
         self.submit_waiting_checkpoint();
     }
@@ -285,7 +282,7 @@ impl Running<'_> {
                 Done::Taken(taken) => self.on_taken(taken),
                 Done::Superseded => self.parts.checkpoints.on_superseded(self.parts.env.now()),
                 Done::Digested(sample) => {
-                    self.parts.divergence.digests.states.on_computed(sample, self.parts.env.now());
+                    self.parts.divergence.states.on_computed(sample, self.parts.env.now());
                 }
                 Done::Written { id, next, result } => self.on_written(id, next, result),
                 Done::ScrubbedLog(result) => self.on_log_scrubbed(result),

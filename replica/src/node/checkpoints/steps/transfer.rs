@@ -4,7 +4,6 @@
 use crate::checkpoint::Job;
 use crate::client::notification::Notification;
 use crate::node::checkpoints::fetch::{Need, Sources, Timeouts};
-use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::{Parts, Running};
 use crate::options::nanos;
 use bytes::Bytes;
@@ -17,11 +16,11 @@ const REPLY_BYTES_MAX: usize = 64 * BLOCK_BYTES;
 impl Running<'_> {
     /// The checkpoint that this replica needs from a peer, if it needs one.
     fn snapshot_needed(&self) -> Option<Need> {
-        let at_least = if self.parts.divergence.agreement == Agreement::Rebuilding {
+        let at_least = if self.parts.divergence.is_rebuilding() {
             // A running task could still move the applied slot.
             let is_ready = self.parts.application.is_idle() && !self.core.is_leader();
             is_ready.then(|| self.core.applied_slot())?
-        } else if self.parts.application.is_too_old() {
+        } else if self.parts.application.awaits_snapshot() {
             self.parts.application.snapshot_needed()?
         } else if self.core.commit_slot() < self.parts.checkpoints.stored_slot() {
             // Rule K14: the position comes first.
@@ -58,7 +57,7 @@ impl Running<'_> {
     pub(crate) fn fetch_snapshot(&mut self) {
         let need = self.snapshot_needed();
         let Parts { env, links, log, application, checkpoints, .. } = self.parts;
-        let has_failed = application.has_failed() && !application.is_too_old();
+        let has_failed = application.has_failed() && !application.awaits_snapshot();
         let cannot_restore = checkpoints.will_restore() || has_failed;
         if checkpoints.fetch().is_writing() || cannot_restore || log.has_failed() {
             return;
@@ -226,7 +225,8 @@ impl Running<'_> {
         if !fetch.on_reply(id, first..end, blocks) {
             return;
         }
-        let replaces_own = self.parts.divergence.agreement == Agreement::Rebuilding;
+        let replaces_own =
+            self.parts.divergence.is_rebuilding() || self.parts.application.has_wrong_replay();
         self.parts.checkpoints.worker().submit(Job::Write {
             id,
             first,
@@ -257,6 +257,9 @@ impl Running<'_> {
         let is_behind = self.core.applied_slot() < slot;
         let is_replacement = self.parts.divergence.on_checkpoint_received();
         if (is_behind || is_replacement) && !self.parts.checkpoints.will_restore() {
+            if self.parts.application.has_wrong_replay() {
+                self.report_replacement(slot);
+            }
             let Parts { application, checkpoints, env, .. } = self.parts;
             application.on_snapshot_received();
             checkpoints.restore_fetched(application, slot, env.now());
