@@ -15,12 +15,16 @@ pub const PROTOCOL_NAMED_DATA: u16 = 3;
 /// protects sessions and replies from other clients (rule V9).
 pub const PROTOCOL_SESSIONS: u16 = 4;
 
+/// The protocol version from which typed replies and events list hash maps and hash sets in sorted
+/// order, and typed events carry an outline of their type (rule V10).
+pub const PROTOCOL_CANONICAL: u16 = 5;
+
 /// The newest protocol version that this release supports. A leader activates it once all members
 /// support it (rule V2).
 ///
 /// A version's features must not be sent or logged before
 /// [`Configuration::protocol`](crate::Configuration::protocol) allows them.
-pub const PROTOCOL_NEWEST: u16 = 4;
+pub const PROTOCOL_NEWEST: u16 = 5;
 
 /// The application versions that a binary supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
