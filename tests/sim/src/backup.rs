@@ -101,7 +101,8 @@ impl World {
 
     fn begin_backup(&mut self) -> Option<Download> {
         let node = self.random.below(self.shape.nodes as u64) as usize;
-        let handle = self.replicas[node].process.as_ref()?.handle.clone();
+        let replica = &self.replicas[node];
+        let handle = replica.process.as_ref().filter(|_| !replica.is_copy)?.handle.clone();
         let ledger = self.ledger.lock();
         let slots = self.clients.acknowledged.iter().filter_map(|it| ledger.applied.get(it));
 

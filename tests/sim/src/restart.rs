@@ -190,7 +190,8 @@ impl World {
         let epoch = self.next_epoch();
         let application = self.clients.application.clone().map(Instance::new);
         // A new cluster starts at the newest version, which would leave nothing to roll out.
-        let has_rollout = self.shape.runs_upgrades() && self.checks.members.newest().is_some();
+        let is_created = self.checks.members.newest().is_some() || self.former.is_some();
+        let has_rollout = self.shape.runs_upgrades() && is_created;
         let release = self.upgrades.draw_release(node, has_rollout);
         let former = self.former.as_ref().filter(|_| self.replicas[node].is_former);
         let ledger = former.map_or(&self.ledger, |former| &former.ledger);

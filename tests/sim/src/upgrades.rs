@@ -107,6 +107,9 @@ impl Upgrades {
     fn check(&mut self, chosen: &Members, coverage: &mut Coverage) -> Result<(), String> {
         self.poll_request();
         let Some((_, newest)) = chosen.newest() else { return Ok(()) };
+        // A cluster that was created during the rollout has needed no request.
+        let first = chosen.all().next().map_or(1, |first| first.application_version);
+        self.possible = self.possible.max(first);
         let active = newest.application_version;
         if active > self.version_max() {
             return Err(format!("V4: version {active} is active although that was rejected"));

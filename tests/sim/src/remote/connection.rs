@@ -58,10 +58,11 @@ impl Connection {
 }
 
 impl World {
-    /// The process at `node` and its handle, unless it is down or paused.
+    /// The process at `node` and its handle, unless it is down, paused, or a copy that clients do
+    /// not know of.
     fn listener(&self, node: usize) -> Option<(u64, Handle)> {
         let replica = &self.replicas[node];
-        let process = replica.process.as_ref().filter(|_| !replica.paused)?;
+        let process = replica.process.as_ref().filter(|_| !replica.paused && !replica.is_copy)?;
         Some((process.epoch, process.handle.clone()))
     }
 
