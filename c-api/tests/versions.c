@@ -51,8 +51,12 @@ static void stop(void) {
 }
 
 int main(void) {
-    OK(start(2));
+    OK(start(1));
     OK(await(queue, quorate_init(queue, 0)).code);
+    OK(await(queue, quorate_ready(queue, 0)).code);
+    stop();
+
+    OK(start(2));
     OK(await(queue, quorate_ready(queue, 0)).code);
     OK(await(queue, quorate_propose(queue, "", 0, 0)).code);
     OK(await(queue, quorate_backup(queue, "backup", 0)).code);
