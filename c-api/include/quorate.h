@@ -674,7 +674,6 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // unstable.batch_bytes_max    128KiB  The size at which a batch of commands is full.
 // unstable.window_bytes_max   64MiB   How many bytes may be proposed but not yet committed.
 // unstable.cache_bytes_max    64MiB   Applied commands to keep in memory for replicas that lag.
-// unstable.direct_writes      true    Writes small batches to the log through io_uring.
 quorate_code quorate_options_set(quorate_options *options, const char *name, const char *value);
 
 // Frees the options. A running replica does not need them.

@@ -299,7 +299,6 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// unstable.batch_bytes_max    128KiB  The size at which a batch of commands is full.
 /// unstable.window_bytes_max   64MiB   How many bytes may be proposed but not yet committed.
 /// unstable.cache_bytes_max    64MiB   Applied commands to keep in memory for replicas that lag.
-/// unstable.direct_writes      true    Writes small batches to the log through io_uring.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_options_set(
     options: Option<&mut Options>,

@@ -7,7 +7,6 @@
 //! * [`stack`] measures the calling thread's free stack.
 //! * [`thread`] starts threads and processes with a well-defined stack size, signal mask and CPU
 //!   affinity.
-//! * `uring` (x86-64 and AArch64) writes to a file without blocking.
 //! * `allocator` (feature `mimalloc`) keeps the allocator from stalling a replica's thread.
 //! * `memory` (feature `memory`) provides memory that others may write to while this process reads
 //!   it.
@@ -39,8 +38,6 @@ pub mod stack;
 #[cfg(feature = "rdma")]
 mod sys;
 pub mod thread;
-#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-pub mod uring;
 #[cfg(feature = "rdma")]
 pub mod verbs;
 

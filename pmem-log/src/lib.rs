@@ -96,7 +96,7 @@ pub use inspect::{
 pub use log::Log;
 pub use log_reader::LogReader;
 pub use maintenance::Maintenance;
-pub use medium::{Area, DirectWriter, FileMedium, MappedMedium, Medium, Profile, open_medium};
+pub use medium::{Area, FileMedium, MappedMedium, Medium, Profile, open_medium};
 pub use new_log::NewLog;
 pub use scrub::ScrubPiece;
 pub use shutdowns::UnsafeShutdowns;

@@ -22,7 +22,7 @@ use quorate_consensus::buggify::Point;
 use quorate_consensus::{Ballot, Buggify, Entry, Slot, Value, ensures};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Without a sync thread, we only time one in this many flushes, because reading the clock twice
@@ -43,8 +43,6 @@ pub struct Log {
     pub(crate) index: Index,
     /// The first slot of each leading segment that recovery has skipped.
     skipped: VecDeque<Slot>,
-    /// Whether entries were read since the last group was submitted.
-    pub(crate) was_read: AtomicBool,
     writer: Writer,
     maintenance: Option<MaintenanceThread>,
     /// The offset in the last segment at which the allocator needs to hear of the log's progress.
@@ -509,9 +507,6 @@ impl Log {
             grouped.flush_wanted = false;
             if !grouped.staged.is_empty() {
                 let (group, padding) = grouped.take_staged(self.geometry.alignment);
-                if std::mem::take(self.was_read.get_mut()) {
-                    grouped.thread.on_read();
-                }
                 grouped.thread.submit(group);
                 self.end_batch(padding);
             }

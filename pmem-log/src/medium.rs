@@ -19,8 +19,6 @@
 //! 6. The process that opened the medium is the only writer.
 
 mod backing;
-#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-mod direct;
 mod directory;
 mod file;
 mod mapped;
@@ -36,7 +34,6 @@ use crate::shutdowns::UnsafeShutdowns;
 use bytes::Bytes;
 use std::fmt::Debug;
 use std::io;
-use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -128,14 +125,6 @@ pub trait Medium: Send + Sync + Debug {
         self.create(name, bytes)
     }
 
-    /// Creates a writer for this medium's areas that does not block.
-    ///
-    /// # Errors
-    /// If the medium or the kernel has none.
-    fn direct_writer(&self) -> io::Result<Box<dyn DirectWriter>> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
     /// Renames an area.
     ///
     /// # Errors
@@ -170,11 +159,6 @@ pub trait Area: Send + Sync + Debug {
     /// only freed as a whole, when it is dropped.
     fn release(&self, _offset: u64, _bytes: u64) -> bool {
         false
-    }
-
-    /// The area's file, for the medium's [`DirectWriter`].
-    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        None
     }
 
     /// Whether the area has a bad block that would fail a write, so that it must not be reused.
@@ -228,39 +212,6 @@ pub trait Area: Send + Sync + Debug {
     /// Same as [`Area::persist`].
     fn adopt(&self, offset: u64, bytes: u64) -> io::Result<()> {
         self.persist(offset, bytes)
-    }
-}
-
-/// Writes to one area at a time, without blocking. A write has the effect of [`Area::write`] and
-/// [`Area::persist`]. It must have completed before the next call of `open` or `start`.
-pub trait DirectWriter: Send + Sync + Debug {
-    /// The size limit of a write.
-    fn bytes_max(&self) -> usize;
-
-    /// Selects the area for the following writes.
-    ///
-    /// # Errors
-    /// If the area cannot be written to in this way.
-    fn open(&mut self, area: &Arc<dyn Area>) -> io::Result<()>;
-
-    /// Starts a write. Its offset and size are multiples of [`Profile::alignment`].
-    ///
-    /// # Errors
-    /// If the write has not started.
-    fn start(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-
-    /// Once the write has completed, returns how many of its bytes are durable.
-    fn poll(&mut self) -> Option<io::Result<usize>>;
-
-    /// Blocks until the write has completed.
-    ///
-    /// # Errors
-    /// If a system call fails. The write is then still in flight.
-    fn wait(&mut self) -> io::Result<()>;
-
-    /// A descriptor that is readable while [`DirectWriter::poll`] has a result.
-    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        None
     }
 }
 

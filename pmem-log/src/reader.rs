@@ -20,7 +20,6 @@ use quorate_consensus::checksum;
 use quorate_consensus::{Entry, Slot, Value};
 use std::collections::VecDeque;
 use std::io;
-use std::sync::atomic::Ordering;
 
 /// The size of the read-ahead window, for media where each read is a system call.
 const WINDOW_BYTES: usize = 64 << 10;
@@ -60,7 +59,6 @@ impl Log {
     }
 
     fn source(&self) -> EntrySource<'_> {
-        self.was_read.store(true, Ordering::Relaxed);
         EntrySource {
             geometry: self.geometry,
             segments: &self.segments,

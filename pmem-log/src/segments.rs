@@ -150,7 +150,7 @@ impl SegmentAllocator {
     }
 
     /// Whether `promised` is already durable in the superblock.
-    pub(crate) fn has_promise(&self, promised: Ballot) -> bool {
+    fn has_promise(&self, promised: Ballot) -> bool {
         promised.pack() == self.promised.load(Ordering::Relaxed)
     }
 

@@ -6,7 +6,6 @@ mod allocations;
 mod checkpoint;
 mod corruption;
 mod dax;
-mod direct;
 mod faults;
 mod full_disk;
 mod history;

@@ -211,9 +211,6 @@ pub struct UnstableOptions {
     /// thread yields its core while it polls, and skips polling if most recent waits were longer
     /// than this. Default: 100 µs.
     pub spin: Duration,
-    /// Whether the `file` backend writes small batches with direct I/O through io_uring, while that
-    /// is available and faster than the sync thread. Default: true.
-    pub direct_writes: bool,
 }
 
 /// Options that applications should not set.
@@ -438,7 +435,6 @@ impl Default for UnstableOptions {
             slow_writes_for_catch_up: true,
             scrub_interval: Duration::from_secs(30),
             spin: SPIN,
-            direct_writes: true,
         }
     }
 }

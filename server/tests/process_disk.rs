@@ -40,11 +40,9 @@ fn strace_works() -> bool {
 /// Three replicas with `file` storage. `strace` injects `fault` at `nodes`.
 fn start(name: &str, nodes: &[u16], syscalls: &str, fault: &str) -> Cluster {
     // Avoid checkpoints, because they run on their own threads, for which `strace` would count from
-    // zero again. Direct writes make no system call in which it could inject a fault.
-    let mut cluster = Cluster::prepare(name, "file", |config| {
-        config.checkpoints.log_bytes = Some(0);
-        config.unstable.direct_writes = Some(false);
-    });
+    // zero again.
+    let mut cluster =
+        Cluster::prepare(name, "file", |config| config.checkpoints.log_bytes = Some(0));
     for node in nodes {
         let trace = format!("trace={syscalls}");
         let inject = format!("inject={syscalls}:{fault}");

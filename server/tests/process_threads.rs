@@ -98,6 +98,17 @@ fn the_script_interpreter_and_the_other_threads_stay_off_the_dedicated_core() {
     }
 }
 
+/// A write from that thread would stop the replica on a frozen file system.
+#[test]
+fn only_the_sync_thread_writes_the_log() {
+    let (_cluster, mut client, process) = start_one("sync-thread", "file", |_| {});
+    let written = |name| proc_field(&format!("{}/io", threads(process, name)[0]), "write_bytes");
+    let before = ["quorate-1", "quorate-sync"].map(written);
+    (0..200).for_each(|_| set(&mut client, "key", b"value"));
+    assert_eq!(written("quorate-1"), before[0]);
+    assert!(written("quorate-sync") >= before[1] + 200 * 4096);
+}
+
 #[test]
 #[ignore = "slow"]
 fn the_log_reuses_its_segments_instead_of_zeroing_new_ones() {

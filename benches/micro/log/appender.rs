@@ -55,9 +55,7 @@ pub(super) struct Appender {
 
 impl Appender {
     fn new(backend: StorageBackend, directory: &Path, batch: Vec<Value>) -> Self {
-        let (mut log, _) = open(backend, directory);
-        // As in a replica, the sync thread writes everything if this fails.
-        let _ = log.write_directly(|_| Ok(()));
+        let (log, _) = open(backend, directory);
         Self { log, batch, last_slot: Slot(0), bytes_since_trim: 0, last_slot_at_trim: Slot(0) }
     }
 

@@ -7,16 +7,12 @@ use crate::maintenance::{Maintenance, MaintenanceThread};
 use crate::medium::{Medium, open_medium};
 use crate::recovery::{self, Segment};
 use crate::segments::{SegmentAllocator, segment_name};
-use crate::sync::direct::DirectWrites;
 use crate::sync::staging::Staging;
 use crate::sync::sync_thread::{SyncDriver, SyncSteps, SyncThread};
 use crate::sync::worker::Wake;
 use quorate_consensus::Incarnation;
 use std::collections::VecDeque;
-use std::io;
-use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 impl Log {
     /// Opens the log in `options.directory`, formatting the directory if it is empty.
@@ -94,7 +90,6 @@ impl Log {
             segments: opened.segments,
             index: opened.index,
             skipped: opened.skipped,
-            was_read: AtomicBool::new(false),
             writer,
             maintenance: None,
             milestone: 0,
@@ -140,39 +135,6 @@ impl Log {
     pub fn maintain_in_background(&mut self) {
         let allocator = Arc::clone(&self.allocator);
         self.maintenance.get_or_insert_with(|| MaintenanceThread::new(allocator));
-    }
-
-    /// Lets small batches bypass the sync thread and the page cache, whenever that is faster.
-    ///
-    /// Such a batch does not call the log's `wake` function. Instead, the descriptor that is passed
-    /// to `watch` becomes readable, and the caller must then call [`Log::durable`].
-    ///
-    /// # Errors
-    /// If the backend, the kernel or the file system does not support it, or if `watch` fails. The
-    /// sync thread then keeps writing all batches.
-    pub fn write_directly(
-        &mut self,
-        watch: impl FnOnce(BorrowedFd<'_>) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let created = |segment: &Segment| Some((segment.number, segment.area.clone()?));
-        let (Writer::Grouped(grouped), Some((number, area))) =
-            (&mut self.writer, self.segments.back().and_then(created))
-        else {
-            return Err(io::ErrorKind::Unsupported.into());
-        };
-        if !grouped.thread.is_idle() {
-            return Err(io::ErrorKind::ResourceBusy.into());
-        }
-
-        let writer = self.medium.direct_writer()?;
-        let mut direct = DirectWrites::new(writer, Arc::clone(&self.allocator));
-        direct.open(number, &area)?;
-        direct.descriptor().map_or(Ok(()), watch)?;
-        // Reads during the startup do not mean that a reader follows the log.
-        *self.was_read.get_mut() = false;
-        area.evict(self.offset, area.bytes());
-        grouped.thread.set_direct(direct);
-        Ok(())
     }
 }
 

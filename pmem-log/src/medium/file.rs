@@ -4,14 +4,12 @@ use super::directory::{Directory, io_error};
 use super::{Area, Medium, Profile};
 use crate::api::StorageBackend;
 use crate::error::{OpenError, is_lost};
-use crate::segments::segment_number;
 use crate::shutdowns::UnsafeShutdowns;
-use rustix::fs::{Advice, FlockOperation, flock};
-use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
+use rustix::fs::Advice;
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,26 +33,7 @@ impl FileMedium {
     /// # Errors
     /// If the directory cannot be created, is in use, or is on an unsuitable file system.
     pub fn open(directory: &Path) -> Result<Self, OpenError> {
-        let medium =
-            Self { directory: Directory::open(directory, StorageBackend::File)?, writable: true };
-        medium.await_direct_writes();
-        Ok(medium)
-    }
-
-    /// Waits for a direct write of a process that has crashed.
-    ///
-    /// The kernel can release the directory's lock while that write is still in flight, and it must
-    /// not land after we have written to the same place. The write holds a reference to the
-    /// descriptor that it uses, and so keeps that descriptor's lock on the newest segment.
-    fn await_direct_writes(&self) {
-        // Recovery reports any error, since it opens the same files.
-        let names = self.directory.names().unwrap_or_default();
-        if let Some(newest) = names.iter().rfind(|name| segment_number(name).is_some())
-            && let Ok(file) = self.directory.open_file(newest, false)
-        {
-            let _ = retry_on_intr(|| flock(&file, FlockOperation::LockShared));
-            let _ = flock(&file, FlockOperation::Unlock);
-        }
+        Ok(Self { directory: Directory::open(directory, StorageBackend::File)?, writable: true })
     }
 
     /// Opens the directory read-only, so that any attempt to change it fails.
@@ -132,12 +111,6 @@ impl Medium for FileMedium {
         Ok(Arc::new(FileArea { file: self.directory.create_file(name, bytes, false)?, bytes }))
     }
 
-    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-    fn direct_writer(&self) -> io::Result<Box<dyn super::DirectWriter>> {
-        self.check_writable()?;
-        Ok(Box::new(super::direct::UringWriter::new()?))
-    }
-
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.check_writable()?;
         self.directory.rename(from, to)
@@ -162,10 +135,6 @@ impl Area for FileArea {
 
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(into, offset)
-    }
-
-    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.file.as_fd())
     }
 
     /// Batches overwrite whole pages, which makes a disk remap a bad sector. Only the header is a

@@ -85,13 +85,9 @@ impl SyncGroup {
         (padded - length) as u64
     }
 
-    pub(crate) fn bytes_of(&self, piece: &Piece) -> &[u8] {
-        &self.bytes[piece.from..piece.to]
-    }
-
     /// Writes one piece to the area of its segment, and makes it durable.
     pub(crate) fn write_piece(&self, piece: &Piece, area: &dyn Area) -> Result<(), Failure> {
-        let bytes = self.bytes_of(piece);
+        let bytes = &self.bytes[piece.from..piece.to];
         area.write(piece.offset, bytes).map_err(|error| Failure::of_write(&error))?;
         let synced = area.persist(piece.offset, bytes.len() as u64);
         synced.map_err(|error| Failure::of_sync(&error))

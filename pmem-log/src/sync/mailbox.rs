@@ -6,12 +6,7 @@ use crate::sync::group::{SyncGroup, WriteResult};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-
-/// Groups count as small while their mean size is at most this.
-const SMALL_GROUP_BYTES: usize = 32 << 10;
-/// Each group contributes one part in this many to the mean size.
-const RECENT_GROUPS: usize = 16;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Requests to the worker, and its results.
 #[derive(Default)]
@@ -20,10 +15,6 @@ pub(crate) struct Mailbox {
     pub(crate) changed: Condvar,
     /// Whether an outcome is available. Polled without the lock.
     outcome_ready: AtomicBool,
-    /// Exponential moving average of the size of groups, on either route.
-    mean_group_bytes: AtomicUsize,
-    /// Whether small groups may bypass the worker.
-    pub(crate) has_direct_writes: AtomicBool,
 }
 
 #[derive(Default)]
@@ -73,17 +64,6 @@ impl Messages {
 impl Mailbox {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Messages> {
         self.messages.lock()
-    }
-
-    pub(crate) fn are_groups_small(&self) -> bool {
-        self.mean_group_bytes.load(Ordering::Relaxed) <= SMALL_GROUP_BYTES
-    }
-
-    /// Records the size of a group that was written. Only one thread at a time writes groups.
-    pub(crate) fn on_group(&self, bytes: usize) {
-        let mean = self.mean_group_bytes.load(Ordering::Relaxed);
-        let mean = (mean * (RECENT_GROUPS - 1) + bytes) / RECENT_GROUPS;
-        self.mean_group_bytes.store(mean, Ordering::Relaxed);
     }
 
     /// Publishes the outcome of a group.

@@ -1,22 +1,18 @@
 //! The log's handle to its sync worker, and the different ways to run that worker.
 
 use crate::error::Failure;
-use crate::log::nanos_since;
 use crate::medium::Area;
 use crate::segments::Retired;
 use crate::segments::SegmentAllocator;
 use crate::side_file::Overwrite;
-use crate::sync::direct::{DirectWrites, Ended};
 use crate::sync::executor::{SyncExecutor, SyncWorker};
 use crate::sync::group::{SyncGroup, WriteResult};
 use crate::sync::mailbox::Mailbox;
-use crate::sync::route::{Route, Router};
 use crate::sync::worker::{Wake, Worker};
 use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::Buggify;
 use std::fmt;
 use std::io;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -34,10 +30,6 @@ pub(crate) struct SyncThread {
     running: Option<Running>,
     waiting: Option<DiskFull>,
     in_flight: Option<Arc<SyncGroup>>,
-    direct: Option<DirectWrites>,
-    router: Router,
-    /// The route of the group in flight and when it was submitted, if it could have taken either.
-    trip: Option<(Route, Instant)>,
 }
 
 /// Where the worker runs. See [`SyncDriver`].
@@ -92,26 +84,7 @@ impl SyncThread {
                 Running::Executor { notify: executor.adopt(SyncWorker(Some(worker))), alive }
             }
         };
-        Ok(Self {
-            mailbox,
-            running: Some(running),
-            waiting: None,
-            in_flight: None,
-            direct: None,
-            router: Router::default(),
-            trip: None,
-        })
-    }
-
-    /// Lets small groups bypass the worker. No group may be in flight.
-    pub(crate) fn set_direct(&mut self, direct: DirectWrites) {
-        self.direct = Some(direct);
-        self.mailbox.has_direct_writes.store(true, Ordering::Relaxed);
-    }
-
-    /// Reports that entries were read from the log.
-    pub(crate) fn on_read(&mut self) {
-        self.direct.iter_mut().for_each(DirectWrites::on_read);
+        Ok(Self { mailbox, running: Some(running), waiting: None, in_flight: None })
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -128,28 +101,9 @@ impl SyncThread {
         self.waiting.as_ref().map(|full| Arc::clone(&full.error))
     }
 
-    /// Submits a group. No other may be in flight.
+    /// Submits a group. The worker must be idle.
     pub(crate) fn submit(&mut self, group: Arc<SyncGroup>) {
         assert!(self.in_flight.is_none(), "one group at a time is in flight");
-        let route = match self.running {
-            // A simulation must not depend on the clock.
-            Some(Running::Steps(_)) => Route::Direct,
-            Some(_) => self.router.next(),
-            None => Route::Worker,
-        };
-        if let Some(direct) = self.direct.as_mut().filter(|direct| direct.is_possible(&group)) {
-            let began_at = Instant::now();
-            if route == Route::Direct && direct.start(&group) {
-                self.trip = Some((Route::Direct, began_at));
-                self.in_flight = Some(group);
-                return;
-            }
-            self.trip = Some((Route::Worker, began_at));
-        }
-        self.submit_to_worker(group);
-    }
-
-    fn submit_to_worker(&mut self, group: Arc<SyncGroup>) {
         self.in_flight = Some(Arc::clone(&group));
         self.mailbox.lock().group = Some(group);
         self.notify_worker();
@@ -181,51 +135,16 @@ impl SyncThread {
         if self.retry_is_due()
             && let Some(full) = self.waiting.take()
         {
-            self.submit_to_worker(full.group);
+            self.submit(full.group);
         }
 
-        let mut outcome = self.take_outcome()?;
+        let outcome = self.mailbox.take_outcome()?;
         let group = self.in_flight.take()?;
-        if let Some((route, began_at)) = self.trip.take() {
-            let nanos = nanos_since(began_at);
-            self.router.on_durable(route, nanos);
-            if route == Route::Direct {
-                outcome.nanos = nanos;
-            }
-        }
-        if let Some((direct, (number, area))) = self.direct.as_mut().zip(outcome.made.last())
-            && let Err(error) = direct.open(*number, area)
-        {
-            tracing::debug!(%error, "cannot open the log segment for direct writes");
-        }
-
         if let Err(Failure::Full(what)) = &outcome.result {
             self.waiting = Some(DiskFull { group, since: Instant::now(), error: Arc::clone(what) });
             return Some((outcome, None));
         }
         Some((outcome, Some(group)))
-    }
-
-    fn take_outcome(&mut self) -> Option<WriteResult> {
-        let Some(direct) = self.direct.as_mut().filter(|direct| direct.is_in_flight()) else {
-            return self.mailbox.take_outcome();
-        };
-        let group = self.in_flight.as_ref()?;
-        match direct.poll(group)? {
-            Ended::Finished(outcome) => {
-                // The worker may have put off preparing a segment while the groups were large.
-                let were_small = self.mailbox.are_groups_small();
-                self.mailbox.on_group(group.len());
-                if !were_small {
-                    self.notify_worker();
-                }
-                Some(outcome)
-            }
-            Ended::Declined => {
-                self.submit_to_worker(Arc::clone(group));
-                None
-            }
-        }
     }
 
     /// With [`SyncSteps`] each poll retries: a simulation must not depend on the clock.
@@ -240,10 +159,7 @@ impl SyncThread {
     }
 
     /// Blocks until the group in flight has an outcome.
-    pub(crate) fn wait(&mut self) {
-        if let Some(direct) = self.direct.as_mut().filter(|direct| direct.is_in_flight()) {
-            return direct.wait();
-        }
+    pub(crate) fn wait(&self) {
         if let Some(Running::Steps(steps)) = &self.running {
             while self.in_flight.is_some() && self.mailbox.lock().outcome.is_none() && steps.step()
             {
@@ -260,9 +176,6 @@ impl SyncThread {
 
     /// Stops the worker, after it has finished the group in flight and all retirements.
     pub(crate) fn stop(&mut self) {
-        if let Some(direct) = self.direct.as_mut().filter(|direct| direct.is_in_flight()) {
-            direct.wait();
-        }
         self.mailbox.lock().stop = true;
         self.notify_worker();
 

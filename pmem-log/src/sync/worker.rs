@@ -9,17 +9,19 @@ use crate::side_file::Overwrite;
 use crate::sync::group::{Piece, SyncGroup, WriteResult};
 use crate::sync::mailbox::{Mailbox, SyncTask};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Instant;
 
-/// The next segment is only filled with zeros while groups are small.
+/// The next segment is only filled with zeros while the mean group size is at most this.
 ///
 /// One in every [`PREPARE_EVERY`] groups is followed by a fill step, so that the next segment is
 /// ready by the time a 64 MiB segment is full. Filling doubles the bytes written, and for large
 /// groups that costs more than it saves. On ext4, the first write to reserved blocks is 50 percent
 /// slower at 4 KiB, but only 5 to 7 percent slower at 256 KiB and 1 MiB.
+const PREPARE_AFTER_BYTES_MAX: usize = 32 << 10;
 const PREPARE_EVERY: u64 = 4;
+/// Each group contributes one part in this many to the mean size.
+const RECENT_GROUPS: usize = 16;
 
 /// Called by the sync thread when a sync finishes.
 pub(crate) type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -38,6 +40,8 @@ pub(crate) struct Worker {
     prepare: bool,
     /// The number of groups written.
     groups: u64,
+    /// Exponential moving average of their size.
+    mean_group_bytes: usize,
     /// Dropped with the worker, before waiting threads are notified.
     alive: Option<Arc<()>>,
 }
@@ -58,6 +62,7 @@ impl Worker {
             finished: 0,
             prepare: true,
             groups: 0,
+            mean_group_bytes: 0,
             alive: None,
         }
     }
@@ -79,7 +84,7 @@ impl Worker {
 
     /// Large groups need all of the disk's bandwidth, even if there are short pauses between them.
     fn should_prepare(&self) -> bool {
-        self.prepare && self.mailbox.are_groups_small()
+        self.prepare && self.mean_group_bytes <= PREPARE_AFTER_BYTES_MAX
     }
 
     /// Runs the next task, if there is one; returns whether the worker continues after it.
@@ -152,24 +157,17 @@ impl Worker {
 
         // The log's thread reuses the buffer once it has the only reference.
         drop(group);
-        self.mailbox.on_group(bytes);
         self.report(outcome);
         if fatal {
             return false;
         }
 
-        // A direct write to a cached page has to wait for a kernel thread to drop that page.
-        if self.current.0 != segment_before
-            && self.mailbox.has_direct_writes.load(Ordering::Relaxed)
-            && self.mailbox.are_groups_small()
-        {
-            self.current.1.evict(0, self.current.1.bytes());
-        }
-
         // Under constant load the worker is never idle, so preparation also runs between groups.
-        // The next group waits for each step: see `PREPARE_EVERY`.
+        // The next group waits for each step: see `PREPARE_AFTER_BYTES_MAX`.
         self.prepare |= self.current.0 != segment_before;
         self.groups += 1;
+        self.mean_group_bytes =
+            (self.mean_group_bytes * (RECENT_GROUPS - 1) + bytes) / RECENT_GROUPS;
         if self.should_prepare() && self.groups.is_multiple_of(PREPARE_EVERY) {
             self.prepare = self.prepare_step();
         }

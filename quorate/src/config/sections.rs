@@ -330,7 +330,7 @@ pub struct UnstableConfig {
     /// How long the replica's thread polls before it blocks.
     #[serde(with = "units::duration")]
     pub spin: Option<Duration>,
-    /// Whether small batches may be written with direct I/O through io_uring.
+    /// Accepted, but has no effect.
     pub direct_writes: Option<bool>,
     /// Size of a log segment.
     #[serde(with = "units::size")]

@@ -155,7 +155,6 @@ impl Config {
         replace(&mut expert.quiesce_after_heartbeats, heartbeats);
         expert.passive |= unstable.followers == Followers::Passive;
         replace(&mut expert.spin, unstable.spin);
-        replace(&mut expert.direct_writes, unstable.direct_writes);
         replace(&mut expert.batch_bytes_max, unstable.batch_bytes_max);
         replace(&mut expert.window_bytes_max, unstable.window_bytes_max);
         replace(&mut expert.cache_bytes_max, unstable.cache_bytes_max);

@@ -166,9 +166,9 @@ impl Node {
 
     /// Gives the checkpoint worker and the log's maintenance a thread each while they have work.
     pub(crate) fn drive_storage(&mut self) {
-        let Parts { checkpoints, log, env, links, .. } = &mut self.parts;
+        let Parts { checkpoints, log, env, .. } = &mut self.parts;
         checkpoints.drive(env.options.checkpoint_bytes_per_second);
-        log.drive(&env.options, links.transport.as_mut());
+        log.drive();
     }
 
     pub(crate) fn options(&self) -> &NodeOptions {

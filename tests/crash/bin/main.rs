@@ -25,7 +25,7 @@ struct Arguments {
     /// Number of threads.
     #[arg(long, default_value_t = 2)]
     jobs: usize,
-    /// Test only this storage backend: pmem, file, direct, or (with --flips) paged.
+    /// Test only this storage backend: pmem, file, or (with --flips) paged.
     #[arg(long)]
     medium: Option<String>,
     /// Also check that the explorer catches each mutant (a skipped persist or reordered
@@ -45,9 +45,7 @@ fn main() -> ExitCode {
     }
 
     let mut failed = false;
-    let logs =
-        [("pmem", LogSubject::PMEM), ("file", LogSubject::FILE), ("direct", LogSubject::DIRECT)];
-    for (name, subject) in logs {
+    for (name, subject) in [("pmem", LogSubject::PMEM), ("file", LogSubject::FILE)] {
         if arguments.medium.as_deref().is_none_or(|only| only == name) {
             failed |= run(&arguments, name, &subject).is_err();
         }

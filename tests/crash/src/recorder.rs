@@ -2,8 +2,7 @@
 
 use crate::disk::Image;
 use parking_lot::{Mutex, MutexGuard};
-use quorate_pmem_log::{Area, DirectWriter, Medium, Profile};
-use quorate_support::direct_writer::TwoStepWriter;
+use quorate_pmem_log::{Area, Medium, Profile};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -161,10 +160,6 @@ impl<M: Send + std::fmt::Debug + 'static> Medium for Recorder<M> {
         recording.push(|| Event::Create { name: name.to_owned(), area, bytes });
         drop(recording);
         Ok(self.area(area, bytes))
-    }
-
-    fn direct_writer(&self) -> io::Result<Box<dyn DirectWriter>> {
-        Ok(Box::new(TwoStepWriter::default()))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

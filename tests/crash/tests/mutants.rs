@@ -99,7 +99,7 @@ fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     let mut met = sites_of_an_interrupted_trim();
     let mut wrong = Vec::new();
     for (subject, operations, nest_every) in
-        [(LogSubject::PMEM, 200, 256), (LogSubject::FILE, 600, 32), (LogSubject::DIRECT, 600, 32)]
+        [(LogSubject::PMEM, 200, 256), (LogSubject::FILE, 600, 32)]
     {
         let (events, _) = workload(&subject, operations, 7).unwrap();
         let budget = Budget {
@@ -145,7 +145,7 @@ fn a_restart_finishes_an_interrupted_trim() {
 
 #[test]
 fn no_crash_in_a_short_run_recovers_to_a_wrong_log() {
-    for subject in [LogSubject::PMEM, LogSubject::FILE, LogSubject::DIRECT] {
+    for subject in [LogSubject::PMEM, LogSubject::FILE] {
         let (events, _) = workload(&subject, 12, 7).unwrap();
         let budget = Budget { exhaustive: 4, samples: 2, depth: 0, ..Budget::default() };
         let explored = explore(&subject, subject.crash_model(), budget, None, &events, 1);

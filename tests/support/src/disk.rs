@@ -2,8 +2,7 @@
 //! operation. It is only for tests, so it panics on errors.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use crate::direct_writer::TwoStepWriter;
-use quorate_pmem_log::{Area, DirectWriter, Medium, Profile, StorageBackend, UnsafeShutdowns};
+use quorate_pmem_log::{Area, Medium, Profile, StorageBackend, UnsafeShutdowns};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -330,10 +329,6 @@ impl Medium for Disk {
         let area = Arc::new(area);
         self.areas.lock().unwrap().insert(name.to_owned(), Arc::clone(&area));
         Ok(area)
-    }
-
-    fn direct_writer(&self) -> io::Result<Box<dyn DirectWriter>> {
-        Ok(Box::new(TwoStepWriter::default()))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -6,8 +6,6 @@
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "disk")]
-pub mod direct_writer;
-#[cfg(feature = "disk")]
 pub mod disk;
 #[cfg(feature = "network")]
 pub mod network;

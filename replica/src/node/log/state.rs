@@ -8,7 +8,6 @@ use quorate_consensus::buggify::Point;
 use quorate_consensus::flow::FlowWindow;
 use quorate_consensus::{Entry, Incarnation, Nanos, Paxos, Persist, Repair, Run, Slot};
 use quorate_pmem_log::{Corruption, Diverged, Durability, Log, LogError, Lsn, Recovered};
-use quorate_transport::Transport;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -75,16 +74,9 @@ impl ReplicaLog {
         }
     }
 
-    /// Prepares the log for a real event loop, which blocks in `transport`.
-    pub(crate) fn drive(&mut self, options: &NodeOptions, transport: &mut dyn Transport) {
+    /// Prepares the log for a real event loop.
+    pub(crate) fn drive(&mut self) {
         self.log.maintain_in_background();
-        // A shard's transport cannot wait for a descriptor.
-        if options.unstable.direct_writes
-            && options.internal.shard.is_none()
-            && let Err(error) = self.log.write_directly(|finished| transport.wake_on(finished))
-        {
-            tracing::debug!(%error, "the log does not use direct writes");
-        }
     }
 
     /// See [`Log::index_history`].

@@ -28,7 +28,6 @@ pub struct LogSubject {
     profile: Profile,
     segment_bytes: u64,
     has_large_entries: bool,
-    has_direct_writes: bool,
 }
 
 impl LogSubject {
@@ -43,7 +42,6 @@ impl LogSubject {
         },
         segment_bytes: 16 << 10,
         has_large_entries: false,
-        has_direct_writes: false,
     };
 
     /// File with pages, synced by the writing thread.
@@ -56,7 +54,6 @@ impl LogSubject {
         },
         segment_bytes: 48 << 10,
         has_large_entries: false,
-        has_direct_writes: false,
     };
 
     /// Disk with sectors and group commit.
@@ -69,11 +66,7 @@ impl LogSubject {
         },
         segment_bytes: 48 << 10,
         has_large_entries: false,
-        has_direct_writes: false,
     };
-
-    /// The same, but small batches bypass the sync thread.
-    pub const DIRECT: Self = Self { has_direct_writes: true, ..Self::FILE };
 
     /// The same with the smallest segments, and a workload in which many entries exceed them.
     #[must_use]

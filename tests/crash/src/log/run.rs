@@ -60,16 +60,12 @@ impl<'a> Run<'a> {
         let opened =
             Log::open_stepped(medium(self.recorder), &options(self.subject), FRESH, &self.steps);
 
-        let (mut log, recovered) =
-            opened.map_err(|error| format!("cannot open the log: {error}"))?;
+        let (log, recovered) = opened.map_err(|error| format!("cannot open the log: {error}"))?;
         if recovered.identity.incarnation != FRESH || recovered.identity.node != NODE {
             return Err("the log has a wrong identity".to_owned());
         }
 
         let matched = self.model.check(&recovered, &log)?;
-        if self.subject.has_direct_writes {
-            log.write_directly(|_| Ok(())).map_err(|error| format!("no direct writes: {error}"))?;
-        }
         self.mark(Mark::Format(log.format()));
         self.log = Some(log);
         (self.acknowledged, self.appended) = (0, 0);
