@@ -90,7 +90,7 @@ fn listen_advice(error: &io::Error) -> &'static str {
 
 fn thread_advice(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
-        Some(_) => ". Check the limits on threads and memory for this process",
+        Some(_) => ". Check the limits on threads, open files and memory for this process",
         None => "",
     }
 }

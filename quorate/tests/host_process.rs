@@ -1,8 +1,10 @@
-//! Tests the library inside a process that pins its threads, forks, or changes its directory.
+//! Tests the library inside a process that pins its threads, forks, changes its directory, or
+//! reaches its limits.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use parking_lot::Mutex;
+use quorate::StartError;
 use quorate::options::StorageBackend;
 use quorate::repair::Skip;
 use quorate::{Builder, BytesMut, CheckpointView, Client, Context, Replica, StateMachine};
@@ -11,11 +13,11 @@ use quorate_rig::{TIMEOUT, init, loopback_addresses};
 use quorate_shards::Host;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use rustix::thread::{CpuSet, Uid, sched_getaffinity, sched_setaffinity, set_thread_uid};
 use std::env::set_current_dir;
 use std::fs;
 use std::io::{self, Read};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
@@ -180,4 +182,76 @@ fn full_client_port_names_its_limit() {
     setrlimit(Resource::Nofile, limit).unwrap();
     client.with_timeout(TIMEOUT).propose(b"add").wait().unwrap();
     quorate_rig::until("the end of the problem", || replica.status().problem.is_none());
+}
+
+/// Starts a replica with a peer, client, admin and monitoring port, in async code.
+fn start_with_ports(directory: &Path, addresses: &[String]) -> Result<Replica, StartError> {
+    let builder = alone(directory).storage_backend(StorageBackend::File).members(&addresses[..1]);
+    let builder = builder.clients(&addresses[1]).client_threads(2);
+    let builder = builder.admin(&addresses[2], "the secret of the operators");
+    builder.monitoring(&addresses[3]).start(Counter::default())
+}
+
+/// Runs `test` in a runtime, where tokio panics if another runtime is dropped.
+fn in_runtime(test: impl FnOnce()) {
+    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async { test() });
+}
+
+#[test]
+fn taken_port_fails_the_start() {
+    let _process = PROCESS.lock();
+    let (directory, addresses) = (tempfile::tempdir().unwrap(), loopback_addresses(4));
+    in_runtime(|| {
+        for address in &addresses {
+            let _taken = TcpListener::bind(address).unwrap();
+            let error = start_with_ports(directory.path(), &addresses).unwrap_err().to_string();
+            assert!(error.contains(address), "{error}");
+        }
+        // This fails after the admin port was opened.
+        let error = start_with_ports("/dev/null".as_ref(), &addresses).unwrap_err();
+        assert!(matches!(error, StartError::Log(_)), "{error}");
+        start_with_ports(directory.path(), &addresses).unwrap();
+    });
+}
+
+/// Raises the limit on `resource` one by one until a replica and a client start. Each attempt needs
+/// the ports and the directory that the one before it must have released.
+fn start_within_limit(resource: Resource, cause: &str) {
+    let (directory, addresses) = (tempfile::tempdir().unwrap(), loopback_addresses(4));
+    let limit = getrlimit(resource);
+    let start = || -> anyhow::Result<()> {
+        let replica = start_with_ports(directory.path(), &addresses)?;
+        Ok(Client::local(&replica.handle()).map(drop)?)
+    };
+    in_runtime(|| {
+        for current in 1.. {
+            setrlimit(resource, Rlimit { current: Some(current), ..limit }).unwrap();
+            let started = start();
+            setrlimit(resource, limit).unwrap();
+            match started {
+                Ok(()) => return assert!(current > 1, "the limit has no effect"),
+                Err(error) => assert!(format!("{error:#}").contains(cause), "{current}: {error:#}"),
+            }
+        }
+    });
+}
+
+#[test]
+fn lack_of_descriptors_fails_the_start() {
+    let _process = PROCESS.lock();
+    // Tokio's signal driver panics if it cannot create its pipe, which it does once per process.
+    drop(tokio::runtime::Builder::new_current_thread().enable_all().build());
+    start_within_limit(Resource::Nofile, "(os error 24)");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn lack_of_threads_fails_the_start() {
+    let _process = PROCESS.lock();
+    // The limit counts all threads of a user, and doesn't apply to root.
+    let as_new_user = || match set_thread_uid(Uid::from_raw(1 << 30 | std::process::id())) {
+        Ok(()) => start_within_limit(Resource::Nproc, "(os error 11)"),
+        Err(_) => quorate_support::skip("needs root"),
+    };
+    std::thread::spawn(as_new_user).join().unwrap();
 }

@@ -107,6 +107,12 @@ fn port_in_use_is_reported() {
     assert!(printed.contains(&format!("cannot listen for clients on {address}")), "{printed}");
     assert!(printed.trim_end().ends_with("stop the process that is using it"), "{printed}");
     drop(taken);
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let address = taken.local_addr().expect("it has an address").to_string();
+    let mut config = config(&single.ports, single.root.path(), 1, "file");
+    config.metrics.listen = Some(address.parse().expect("an address"));
+    let printed = single.start_error(&toml::to_string(&config).expect("TOML"));
+    assert!(printed.contains(&format!("cannot listen for metrics at {address}")), "{printed}");
     let address = single.ports.peer(1);
     let _taken = TcpListener::bind(&address).expect("the port is free");
     let printed = single.start_error(&single.text());

@@ -4,7 +4,7 @@ use super::addresses::{AdminAddresses, Listed};
 use super::protocol::{self, Call, Envelope};
 use super::{Error, Reply, Request, execute};
 use crate::builder::resolve;
-use crate::remote::{PortThread, Socket, new_runtime};
+use crate::remote::{IdleRuntime, PortThread, Socket};
 use crate::sockets::{Connection, Listener, MONITORING_CONNECTIONS_MAX, PendingLogins, Port};
 use crate::{Builder, Handle, HostPort, NodeId, Replica, Secret, StartError};
 use std::collections::BTreeMap;
@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -66,10 +65,10 @@ impl Builder {
         resolve("admin", address)?;
         let addresses = self.admin_addresses(address)?;
 
-        let runtime = new_runtime()?;
         let failed = |source| StartError::AdminPort { address: address.clone(), source };
+        let runtime = IdleRuntime::new().map_err(failed)?;
         let listener = {
-            let _inside = runtime.enter();
+            let _inside = runtime.handle().enter();
             Listener::open(address, Port::Monitoring).map_err(failed)?
         };
         let local = listener.local_addr().map_err(failed)?;
@@ -126,7 +125,7 @@ impl Replica {
 /// An admin port whose replica has not started yet.
 pub(crate) struct BoundPort {
     listener: Listener,
-    runtime: Runtime,
+    runtime: IdleRuntime,
     secret: Secret,
     addresses: AdminAddresses,
     local: SocketAddr,

@@ -4,7 +4,7 @@ mod http;
 mod page;
 
 use crate::builder::resolve;
-use crate::remote::{PortThread, new_runtime};
+use crate::remote::{IdleRuntime, PortThread};
 use crate::sockets::{Listener, Port};
 use crate::{Builder, Handle, Replica, StartError};
 use std::io;
@@ -52,9 +52,9 @@ impl MonitoringPort {
     }
 
     fn bind(address: &str) -> io::Result<Self> {
-        let runtime = new_runtime()?;
+        let runtime = IdleRuntime::new()?;
         let listener = {
-            let _inside = runtime.enter();
+            let _inside = runtime.handle().enter();
             Listener::open(address, Port::Monitoring)?
         };
         let address = listener.local_addr()?;

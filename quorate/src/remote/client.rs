@@ -9,6 +9,7 @@ use super::feeds::{FeedRequest, RemoteSource};
 use super::options::{ClientOptions, Prefer, nanos};
 use super::queue::{Lane, Queue, Request};
 use super::session::{Opening, Session};
+use super::threads::IdleRuntime;
 use crate::test_host::TimeoutFactor;
 use quorate_consensus::{Nanos, Slot};
 use quorate_replica::{
@@ -129,8 +130,8 @@ impl Client {
                 () = tasks.executor().spawn(driver.run()) => {}
             }
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let thread = quorate_ffi::thread::spawn("quorate-client", move || runtime.block_on(run))?;
+        let runtime = IdleRuntime::new()?;
+        let thread = quorate_ffi::thread::spawn("quorate-client", move || runtime.run(run))?;
         let (id, process) = (thread.thread().id(), std::process::id());
         let thread = Thread { id, process, borrower, factor };
         Ok(Self::of(queue, &options, Some(thread)))

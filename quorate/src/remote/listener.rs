@@ -6,7 +6,7 @@ use super::moving::{Mover, MovingSocket};
 #[cfg(feature = "rdma")]
 use super::shared_tasks::SharedTasks;
 use super::socket::Socket;
-use super::threads::{Balancer, PortThread, new_runtime};
+use super::threads::{Balancer, IdleRuntime, PortThread};
 use super::traffic::Limit;
 #[cfg(feature = "rdma")]
 use super::upgrade::StreamPort;
@@ -161,9 +161,9 @@ impl Listener {
         guard: Guard,
         client_threads: ClientThreads,
     ) -> io::Result<Self> {
-        let runtime = new_runtime()?;
+        let runtime = IdleRuntime::new()?;
         let listener = {
-            let _inside = runtime.enter();
+            let _inside = runtime.handle().enter();
             sockets::Listener::bind(address, sockets::Port::Clients)?
         };
         let address = listener.local_addr()?;
@@ -173,7 +173,7 @@ impl Listener {
         let mut threads = Vec::new();
         let mut last_runtime = runtime.handle().clone();
         for _ in 1..client_threads.count {
-            let runtime = new_runtime()?;
+            let runtime = IdleRuntime::new()?;
             balancer.add(&runtime);
             last_runtime = runtime.handle().clone();
             threads.push(PortThread::start("quorate-clients", runtime, std::future::pending())?);

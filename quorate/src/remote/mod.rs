@@ -84,6 +84,6 @@ pub use listener::{CLIENTS_MAX, Listener, RouteError, Router};
 pub use options::{ClientNetwork, ClientOptions, Prefer};
 pub use session::{Opening, Session};
 pub(crate) use socket::Socket;
-pub(crate) use threads::{PortThread, new_runtime};
+pub(crate) use threads::{IdleRuntime, PortThread};
 #[cfg(feature = "rdma")]
 pub(crate) use upgrade::StreamPort;

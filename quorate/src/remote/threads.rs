@@ -12,8 +12,36 @@ use tokio::net::TcpStream;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
 
-pub(crate) fn new_runtime() -> io::Result<Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()
+/// A runtime whose thread has not started yet.
+///
+/// Dropping a plain [`Runtime`] panics inside another one, which is where a failed start in async
+/// code would drop it.
+#[derive(Debug)]
+pub(crate) struct IdleRuntime(Option<Runtime>);
+
+impl IdleRuntime {
+    pub(crate) fn new() -> io::Result<Self> {
+        Ok(Self(Some(tokio::runtime::Builder::new_current_thread().enable_all().build()?)))
+    }
+
+    pub(crate) fn handle(&self) -> &Handle {
+        self.0.as_ref().expect("only `run` takes the runtime").handle()
+    }
+
+    /// Runs `work` on this thread, and then waits for the runtime's blocking tasks.
+    pub(super) fn run(mut self, work: impl Future<Output = ()>) {
+        if let Some(runtime) = self.0.take() {
+            runtime.block_on(work);
+        }
+    }
+}
+
+impl Drop for IdleRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
 }
 
 /// A running thread. Dropping it cancels its tasks, and waits for it to exit.
@@ -27,12 +55,12 @@ impl PortThread {
     /// Starts a thread that runs `work` and the tasks of `runtime`.
     pub(crate) fn start(
         name: &str,
-        runtime: Runtime,
+        runtime: IdleRuntime,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<Self> {
         let (stop, stopped) = oneshot::channel();
         let thread = quorate_ffi::thread::spawn(name, move || {
-            runtime.block_on(async {
+            runtime.run(async {
                 tokio::select! {
                     () = work => {}
                     _ = stopped => {}
@@ -59,7 +87,7 @@ impl Drop for PortThread {
 pub(super) struct Balancer(Vec<Arc<Handle>>);
 
 impl Balancer {
-    pub(super) fn add(&mut self, runtime: &Runtime) {
+    pub(super) fn add(&mut self, runtime: &IdleRuntime) {
         self.0.push(Arc::new(runtime.handle().clone()));
     }
 

@@ -204,6 +204,7 @@ impl Driver {
 
         let watcher = standby.thread().clone();
         let (placed, placement) = sync_channel(1);
+        let unstarted = Arc::clone(&shared);
         let main = quorate_ffi::thread::spawn(name, move || {
             guard::mark_replica_thread();
             launcher.attach();
@@ -226,7 +227,9 @@ impl Driver {
             if let Err(panic) = outcome {
                 std::panic::resume_unwind(panic);
             }
-        })?;
+        });
+        // The standby thread would otherwise keep the replicas, with their ports and files.
+        let main = main.inspect_err(|_| unstarted.discard())?;
 
         let mut driver = Self { threads: Some([main, standby, launcher_thread]) };
         if let Ok(Err(error)) = placement.recv() {

@@ -122,8 +122,8 @@ pub(super) async fn watch(health: Arc<Health>) {
     let started = Instant::now();
     while !health.replica.is_stopped() {
         let directory = directory.clone();
-        let measured = tokio::task::spawn_blocking(move || Disk::measure(&directory)).await;
-        let Ok(Some(disk)) = measured else {
+        let measured = super::run_blocking(move || Disk::measure(&directory)).await;
+        let Some(Some(disk)) = measured else {
             tokio::time::sleep(MEASURE_INTERVAL / 4).await;
             continue;
         };

@@ -81,8 +81,8 @@ impl ReplicaBackend {
                 let is_wanted = move |file, has_changed| {
                     tags.iter().any(|tag| asks_for(*tag, file, has_changed))
                 };
-                let load = tokio::task::spawn_blocking(move || users.load_if(exists, is_wanted));
-                if load.await.is_ok_and(|has_loaded| has_loaded) {
+                let load = super::run_blocking(move || users.load_if(exists, is_wanted));
+                if load.await == Some(true) {
                     tracing::info!("loaded the users file, after ACL LOAD on another replica");
                 }
             }

@@ -74,11 +74,11 @@ pub(super) async fn watch_credentials(config: Config, in_use: Option<Secret>, he
     while has_files && !health.replica.is_stopped() {
         tokio::time::sleep(INTERVAL).await;
         let config = Arc::clone(&config);
-        let check = tokio::task::spawn_blocking(move || match check_credentials(&config) {
+        let check = crate::node::run_blocking(move || match check_credentials(&config) {
             Err(_) if is_out_of_descriptors() => None,
             conclusive => Some(conclusive),
         });
-        let Ok(Some(secret)) = check.await else { continue };
+        let Some(Some(secret)) = check.await else { continue };
         let has_peers = || !health.replica.status().peers.is_empty();
         let error = match (secret, &in_use) {
             // Use a generic message, because the real error may quote the users file, and problems

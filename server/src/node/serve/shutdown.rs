@@ -1,6 +1,6 @@
 //! Waits for a request to stop, and stops the replica.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use quorate::Replica;
 use std::io;
 use std::sync::Arc;
@@ -71,16 +71,11 @@ fn stop_request(stop_with_stdin: bool) -> io::Result<impl Future<Output = ()>> {
 /// If its thread had already exited, which only happens after a panic.
 pub(super) async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
     let failed = replica.handle().is_stopped();
-    // Joining blocks, so it happens outside of the runtime's threads.
-    let stopped = tokio::task::spawn_blocking(move || replica.stop());
-    match tokio::time::timeout(timeout, stopped).await {
-        Ok(stopped) => {
-            stopped.context("the replica panicked while stopping (please report this bug)")?;
-        }
-        Err(_) => tracing::warn!(
-            "the replica did not stop in time, probably because of a long command, a large state or \
-             a slow disk. Exiting anyway; the next start will recover as it does after a crash"
-        ),
+    if tokio::time::timeout(timeout, replica.shutdown()).await.is_err() {
+        tracing::warn!(
+            "the replica did not stop in time, probably because of a long command, a large state \
+             or a slow disk. Exiting anyway; the next start will recover as it does after a crash"
+        );
     }
     if failed {
         bail!(
