@@ -207,8 +207,9 @@ fn session_has_the_certificates_name() {
     let builder = builder(1, &["127.0.0.1:0".into()]).clients("127.0.0.1:0").tls(own.tls());
     let replica = builder.start(crate::venue::Reporter(1)).inspect(crate::init).unwrap();
 
-    for (common_name, principal) in [(Some("desk 7"), "desk 7"), (None, "gateway.example")] {
-        let mut params = CertificateParams::new(["gateway.example".to_owned()]).unwrap();
+    let open = |common_name: Option<&str>, dns_names: &[&str]| {
+        let dns_names = Vec::from_iter(dns_names.iter().map(ToString::to_string));
+        let mut params = CertificateParams::new(dns_names).unwrap();
         params.distinguished_name = rcgen::DistinguishedName::new();
         common_name.inspect(|name| params.distinguished_name.push(DnType::CommonName, *name));
         let key = KeyPair::generate().unwrap();
@@ -216,10 +217,16 @@ fn session_has_the_certificates_name() {
         let (volume, address) = (Volume::new(identity, &ca.pem()), replica.clients_address());
         let mut options = ClientOptions::new([address.unwrap().to_string()]);
         options.tls_files = Some(volume.client_tls());
+        let client = Client::with_options(options).unwrap();
+        client.propose(b"needs no name").wait().unwrap();
 
-        let opening = Client::with_options(options).unwrap().open_session("a", TIMEOUT);
-        let before = quorate::Slot(opening.wait().unwrap().slot().0 - 1);
+        let before = quorate::Slot(client.open_session("a", TIMEOUT).wait()?.slot().0 - 1);
         let mut feed = replica.handle().subscribe_to("sessions", quorate::Position::after(before));
-        assert_eq!(crate::venue::take(&mut feed, 1), [format!("a opened by {principal}")]);
-    }
+        let opened = crate::venue::take(&mut feed, 1).remove(0);
+        Ok::<_, quorate::Failure>(opened)
+    };
+    assert_eq!(open(Some("desk 7"), &["gateway.example"]).unwrap(), "a opened by desk 7");
+    assert_eq!(open(None, &["gateway.example"]).unwrap(), "a opened by gateway.example");
+    let refusal = open(None, &[]).unwrap_err();
+    assert!(matches!(refusal, quorate::Failure::Rejected(quorate::Reason::InvalidSession(_))));
 }

@@ -76,8 +76,9 @@ impl SessionInfo {
         &self.0.name
     }
 
-    /// Who has opened the session, according to its verified TLS certificate: the common name, or
-    /// else the first DNS name or URI. `None` if the client had no certificate.
+    /// Who has opened the session, according to its verified TLS certificate: the most specific
+    /// common name, or else the SPIFFE ID or the only DNS name or URI. `None` if the client had no
+    /// certificate. One without a clear name cannot open a session.
     #[must_use]
     pub fn principal(&self) -> Option<&str> {
         self.0.principal.as_deref()

@@ -43,11 +43,25 @@ const KEPT_BYTES_MAX: usize = 256 << 10;
 /// The most that a frame adds to the size of its contents.
 pub(super) const FRAME_OVERHEAD_BYTES: usize = 64;
 
+const UNCLEAR_NAME: &str = "the client's certificate has no name that clearly identifies its \
+                            owner. Issue one with a single common name, and no UID or serial \
+                            number after it";
+
+/// Who a client is, according to its certificate.
+pub(super) enum Principal {
+    /// The client has no certificate.
+    Anonymous,
+    Named(String),
+    /// The certificate's name is missing or unclear, so it could be taken for another user's.
+    #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only a certificate can be"))]
+    Unclear,
+}
+
 /// The requests of one client that a replica is working on, and the bytes to send back. Dropping it
 /// abandons them.
 pub struct Calls {
     handle: Handle,
-    principal: Option<String>,
+    principal: Principal,
     traffic: Arc<Traffic>,
     /// By message ID.
     calls: BTreeMap<u64, (Call, Waker)>,
@@ -93,14 +107,14 @@ impl Calls {
     /// Serves a client whose certificate has the name `principal`, outside any port.
     #[must_use]
     pub fn new(handle: &Handle, principal: Option<String>) -> Self {
-        Self::on_port(handle, principal, Arc::default())
+        Self::on_port(
+            handle,
+            principal.map_or(Principal::Anonymous, Principal::Named),
+            Arc::default(),
+        )
     }
 
-    pub(super) fn on_port(
-        handle: &Handle,
-        principal: Option<String>,
-        traffic: Arc<Traffic>,
-    ) -> Self {
+    pub(super) fn on_port(handle: &Handle, principal: Principal, traffic: Arc<Traffic>) -> Self {
         Self {
             // Fail fast if this replica is unavailable, so that the client can try another one.
             handle: handle.for_relay(),
@@ -144,7 +158,15 @@ impl Calls {
             ClientMessage::Open { id, session, ttl_ms, after, name }
                 if name.len() <= NAME_BYTES_MAX =>
             {
-                let principal = self.principal.as_deref();
+                let principal = match &self.principal {
+                    Principal::Anonymous => None,
+                    Principal::Named(name) => Some(name.as_str()),
+                    Principal::Unclear => {
+                        let reason = Reason::InvalidSession(UNCLEAR_NAME.into());
+                        self.answer(id, Err(Failure::Rejected(reason)));
+                        return Ok(());
+                    }
+                };
                 let open = OpenNamed { session, ttl_ms, after, name: &name, principal };
                 (id, Call::Group(self.handle.propose_group(open.to_group())))
             }

@@ -15,6 +15,7 @@
 //! proof on to a running replica. The client sends its proof first, so an unauthenticated
 //! connection never receives a MAC that it could use to guess the secret offline.
 
+use super::calls::Principal;
 use super::lent_socket::LentSocket;
 use super::moving::Mover;
 use super::options::ClientOptions;
@@ -92,8 +93,7 @@ pub(crate) struct Greeting {
     pub(super) shard: Option<u16>,
     /// The version that the replica has chosen. A client learns it from the welcome instead.
     pub(super) version: u8,
-    /// The name in the client's certificate.
-    pub(super) principal: Option<String>,
+    pub(super) principal: Principal,
     /// The channel binding of the TLS session, once there is one.
     binding: Option<[u8; 32]>,
     /// Everything that was sent and received so far.
@@ -103,7 +103,15 @@ pub(crate) struct Greeting {
 impl Greeting {
     fn new(stream: Box<dyn Duplex>, shard: Option<u16>) -> Self {
         let (incoming, exchanged) = Default::default();
-        Self { stream, incoming, shard, version: 0, principal: None, binding: None, exchanged }
+        Self {
+            stream,
+            incoming,
+            shard,
+            version: 0,
+            principal: Principal::Anonymous,
+            binding: None,
+            exchanged,
+        }
     }
 
     /// Starts TLS as the server. Also returns whether the client has presented a certificate.
@@ -115,10 +123,12 @@ impl Greeting {
         let binding = Some(channel_binding(session)?);
         let has_certificate = session.peer_certificates().is_some();
         #[cfg(feature = "tls")]
-        let principal =
-            session.peer_certificates().and_then(|it| crate::tls::principal(it.first()?));
+        let principal = match session.peer_certificates().and_then(<[_]>::first) {
+            Some(it) => crate::tls::principal(it).map_or(Principal::Unclear, Principal::Named),
+            None => Principal::Anonymous,
+        };
         #[cfg(not(feature = "tls"))]
-        let principal = None;
+        let principal = Principal::Anonymous;
         Ok((Self { stream: Box::new(stream), binding, principal, ..self }, has_certificate))
     }
 

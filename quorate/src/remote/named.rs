@@ -415,9 +415,12 @@ impl NamedSession {
     /// is resent if it has not taken effect yet.
     fn on_control_outcome(&mut self, outcome: Outcome, now: Nanos) -> OutcomeEffect {
         match (self.phase, outcome) {
-            (_, Err(failure @ Failure::Rejected(Reason::ProtocolTooOld))) => {
-                self.fail_opening(failure)
-            }
+            (
+                _,
+                Err(
+                    failure @ Failure::Rejected(Reason::ProtocolTooOld | Reason::InvalidSession(_)),
+                ),
+            ) => self.fail_opening(failure),
             (_, Err(Failure::Rejected(reason) | Failure::Unknown(reason))) => {
                 self.control_at = now + RETRY_AFTER;
                 return OutcomeEffect::Refused(reason);

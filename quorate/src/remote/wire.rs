@@ -457,12 +457,20 @@ fn put_reason(out: &mut BytesMut, status: u8, reason: &Reason) {
     out.put_slice(&details);
 }
 
+/// A refused session has no code of its own, so that clients of every release can show the cause.
+fn reason_of_text(text: &str) -> Reason {
+    match text.strip_prefix(&Reason::InvalidSession(String::new()).to_string()) {
+        Some(cause) => Reason::InvalidSession(cause.into()),
+        None => Reason::Remote(text.into()),
+    }
+}
+
 fn take_reason(body: &mut Bytes) -> Option<Reason> {
     if body.is_empty() {
         return None;
     }
     match body.get_u8() {
-        OTHER_REASON => Some(Reason::Remote(String::from_utf8_lossy(body).into_owned())),
+        OTHER_REASON => Some(reason_of_text(&String::from_utf8_lossy(body))),
         QUERY_FAILED => Some(Reason::QueryFailed(String::from_utf8_lossy(body).into_owned())),
         EVENTS_TRIMMED => Some(Reason::EventsTrimmed { resume: take_position(body)? }),
         EVENTS_UNDONE => Some(Reason::EventsUndone { resume: take_position(body)? }),

@@ -20,6 +20,8 @@ mod files;
 mod handshake;
 mod monitor;
 mod pem;
+#[cfg(feature = "client")]
+mod principal;
 mod reload;
 mod validity;
 
@@ -29,9 +31,9 @@ pub use files::TlsFiles;
 pub use handshake::server_name;
 pub(crate) use monitor::Monitor;
 pub use pem::read_certificates;
-pub use quorate_transport_tcp::{TlsConfig, provider, rustls};
 #[cfg(feature = "client")]
-pub(crate) use validity::principal;
+pub(crate) use principal::principal;
+pub use quorate_transport_tcp::{TlsConfig, provider, rustls};
 
 use crate::Builder;
 use crate::status::Problem;

@@ -25,21 +25,6 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> X509Certificate<'a> {
     x509_parser::parse_x509_certificate(certificate).expect("`Pem` has parsed it before").1
 }
 
-/// The name of a verified certificate's owner: its common name, or else its first DNS name or URI.
-#[cfg(feature = "client")]
-pub(crate) fn principal(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    let common_name = certificate.subject().iter_common_name().find_map(|name| name.as_str().ok());
-    let alternative = || {
-        let names = certificate.subject_alternative_name().ok()??;
-        names.value.general_names.iter().find_map(|name| match name {
-            GeneralName::DNSName(name) | GeneralName::URI(name) => Some(*name),
-            _ => None,
-        })
-    };
-    common_name.or_else(alternative).map(str::to_owned)
-}
-
 fn now() -> i64 {
     UnixTime::now().as_secs().cast_signed()
 }

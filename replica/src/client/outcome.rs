@@ -220,7 +220,8 @@ pub enum Reason {
     /// The named session has ended, or could not be opened.
     #[error("the session has ended, because {0}; open a new one")]
     SessionEnded(Ended),
-    /// The name or the time to live of a session is out of range.
+    /// The name or the time to live of a session is out of range, or the client's certificate has
+    /// no clear name.
     #[error("cannot open the session: {0}")]
     InvalidSession(String),
     /// The subscriber has fallen so far behind that it has missed events.
