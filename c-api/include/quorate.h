@@ -494,8 +494,8 @@ quorate_code quorate_emit(const quorate_context *context,
 
 // Opens or renews a session on behalf of a client that does not use Quorate's protocol. This gives
 // you a lease that outages don't expire: unless you call this again within `ttl_ms`, the session
-// ends. It takes effect at the end of the slot. Call it where you may call quorate_emit(). Choose
-// a name that no client uses, because all sessions share their names.
+// ends. It takes effect at the end of the slot. Call it where you may call quorate_emit(). No
+// client can open a session of this name meanwhile, and one that is open is fenced.
 quorate_code quorate_keep_session(const quorate_context *context,
                                   const char *name,
                                   uint64_t ttl_ms);

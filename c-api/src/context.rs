@@ -165,8 +165,8 @@ pub unsafe extern "C" fn quorate_emit(
 
 /// Opens or renews a session on behalf of a client that does not use Quorate's protocol. This gives
 /// you a lease that outages don't expire: unless you call this again within `ttl_ms`, the session
-/// ends. It takes effect at the end of the slot. Call it where you may call quorate_emit(). Choose
-/// a name that no client uses, because all sessions share their names.
+/// ends. It takes effect at the end of the slot. Call it where you may call quorate_emit(). No
+/// client can open a session of this name meanwhile, and one that is open is fenced.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_keep_session(
     context: Option<&Context>,

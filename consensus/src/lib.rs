@@ -112,6 +112,6 @@ pub use settings::Settings;
 pub use stamp::Stamp;
 pub use types::{Ballot, Entry, FirstRound, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};
 pub use version::{
-    PROTOCOL_CANONICAL, PROTOCOL_FIRST, PROTOCOL_NAMED_DATA, PROTOCOL_NEWEST, PROTOCOL_SESSIONS,
-    Versions,
+    PROTOCOL_CANONICAL, PROTOCOL_FIRST, PROTOCOL_KEPT_NAMES, PROTOCOL_NAMED_DATA, PROTOCOL_NEWEST,
+    PROTOCOL_SESSIONS, Versions,
 };

@@ -19,6 +19,10 @@ pub const PROTOCOL_SESSIONS: u16 = 4;
 /// order, and typed events carry an outline of their type (rule V10).
 pub const PROTOCOL_CANONICAL: u16 = 5;
 
+/// The protocol version from which no client can end or hold a session that the state machine keeps
+/// (rule S22).
+pub const PROTOCOL_KEPT_NAMES: u16 = 5;
+
 /// The newest protocol version that this release supports. A leader activates it once all members
 /// support it (rule V2).
 ///

@@ -29,6 +29,8 @@ struct Open {
     info: SessionInfo,
     /// When it expires. `None` while it has a client that is alive.
     deadline_ms: Option<u64>,
+    /// Whether the state machine has opened it.
+    is_kept: bool,
 }
 
 impl<'a> Sessions<'a> {
@@ -55,7 +57,7 @@ impl<'a> Sessions<'a> {
         let Some(name) = self.random.choice(self.names) else { return };
         let is_eventful = self.random.u16(..self.event_every) == 0;
         match (self.open.get_mut(name), self.random.u8(..3)) {
-            (Some(_), _) if !is_eventful => {}
+            (Some(open), _) if open.is_kept || !is_eventful => {}
             (Some(Open { deadline_ms: None, .. }), 0) => self.end(name, Ended::Closed),
             (Some(Open { deadline_ms: deadline @ None, .. }), 1) => {
                 *deadline = Some(time_ms + self.random.u64(..100));
@@ -78,8 +80,11 @@ impl<'a> Sessions<'a> {
                     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
                     let end_ms = time_ms.saturating_add(ttl_ms);
                     match self.open.get_mut(name) {
-                        Some(open) => open.deadline_ms = open.deadline_ms.map(|_| end_ms),
-                        None => self.begin(name, None, time_ms, Some(end_ms)),
+                        Some(open) if open.is_kept => open.deadline_ms = Some(end_ms),
+                        _ => {
+                            self.end(name, Ended::Fenced);
+                            self.begin(name, None, time_ms, Some(end_ms));
+                        }
                     }
                 }
             }
@@ -88,7 +93,7 @@ impl<'a> Sessions<'a> {
 
     /// Whether `name` is a client's session that the state machine has not heard of yet.
     fn is_unannounced(&self, name: &str) -> bool {
-        let Some(Open { info, deadline_ms: None }) = self.open.get(name) else { return false };
+        let Some(Open { info, deadline_ms: None, .. }) = self.open.get(name) else { return false };
         self.changes.iter().any(|call| matches!(call, Call::Opened(it) if it == info))
     }
 
@@ -107,7 +112,7 @@ impl<'a> Sessions<'a> {
         self.last_id = (self.last_id + 1).max(at_ms * 1_000);
         let info = SessionInfo::new(self.last_id, name, principal);
         self.changes.push_back(Call::Opened(info.clone()));
-        self.open.insert(name.into(), Open { info, deadline_ms });
+        self.open.insert(name.into(), Open { info, deadline_ms, is_kept: deadline_ms.is_some() });
     }
 
     fn end(&mut self, name: &str, why: Ended) {

@@ -269,7 +269,8 @@ fn an_export_keeps_events_and_sessions() {
         builder.restore(File::open(&backup).unwrap()).unwrap();
         builder
     });
-    restored.client.open_session("lease", HOUR).wait().unwrap();
-    let events: Vec<_> = restored.events(4).into_iter().map(|(_, text)| text).collect();
-    assert_eq!(events, ["sum 1", "sum 3", "gateway NewCluster", "lease Fenced"]);
+    let refusal = restored.client.open_session("lease", HOUR).wait().unwrap_err();
+    assert_eq!(refusal, quorate::Failure::Rejected(quorate::Reason::SessionEnded(Ended::Fenced)));
+    let events: Vec<_> = restored.events(3).into_iter().map(|(_, text)| text).collect();
+    assert_eq!(events, ["sum 1", "sum 3", "gateway NewCluster"]);
 }

@@ -111,6 +111,21 @@ fn kept_session_expires() {
 
 // Rule S22.
 #[test]
+fn no_client_ends_a_kept_session() {
+    let venue = Venue::new(1);
+    let replicas = venue.start_all();
+    let earlier = venue.client().open_session("a", TIMEOUT).wait().unwrap();
+    replicas[0].handle().propose(b"lease a").wait().unwrap();
+    assert_eq!(earlier.ended().wait(), Ok(Ended::Fenced));
+    assert_eq!(venue.client().open_session("a", TIMEOUT).wait().unwrap_err(), ended(Ended::Fenced));
+
+    replicas[0].handle().propose(b"end a").wait().unwrap();
+    let changes = first(&replicas[0], "sessions", 4);
+    assert_eq!(changes, ["a opened", "a Fenced", "a opened", "a Revoked"]);
+}
+
+// Rule S22.
+#[test]
 fn revoked_session_applies_nothing_more() {
     let venue = Venue::new(1);
     let replicas = venue.start_all();

@@ -18,6 +18,7 @@ impl StateMachine for Reporter {
         let text = String::from_utf8_lossy(command);
         match text.split_once(' ') {
             Some(("keep", name)) => context.keep_session(name, Duration::from_millis(100)),
+            Some(("lease", name)) => context.keep_session(name, TIMEOUT),
             Some(("end", name)) => context.end_session(name),
             Some(("pad", length)) => return reply.resize(length.parse().unwrap(), 0),
             _ => {}

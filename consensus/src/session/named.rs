@@ -13,8 +13,8 @@
 //! Otherwise no session would ever expire in a cluster whose commits all take that long.
 
 use super::{Session, SessionTable};
-use crate::Slot;
 use crate::batch::OpenNamed;
+use crate::{PROTOCOL_KEPT_NAMES, Slot};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -70,7 +70,7 @@ impl SessionInfo {
     }
 
     /// The name that the client has chosen. A client can choose any name, except that of another
-    /// [principal](Self::principal)'s open session.
+    /// [principal](Self::principal)'s open session, or of one that the state machine keeps.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.0.name
@@ -243,12 +243,16 @@ impl SessionTable {
         Some(self.now_ms + left_ms.clamp(1, self.names.tick_ms()?))
     }
 
-    /// Opens a client's session, and ends an earlier one of the same name (rule S19).
-    pub fn open_named(&mut self, slot: Slot, open: &OpenNamed<'_>) {
+    /// Opens a client's session, and ends an earlier one of the same name (rule S19). `protocol`
+    /// is the version that is active in `slot`.
+    pub fn open_named(&mut self, slot: Slot, open: &OpenNamed<'_>, protocol: u16) {
         if open.session == 0 || self.sessions.contains_key(&open.session) {
             return self.renew(slot, open.session, 0);
         }
         let refusal = match self.named(open.name) {
+            Some((_, earlier)) if earlier.is_held && protocol >= PROTOCOL_KEPT_NAMES => {
+                Some(Ended::Fenced)
+            }
             // This is a late copy from a process that has been replaced.
             Some((_, earlier)) if earlier.after > open.after => Some(Ended::Fenced),
             // The state machine only hears of a session after it has fenced, which is too late to
@@ -268,7 +272,15 @@ impl SessionTable {
     }
 
     /// Opens a session without a client, or renews it and sets its time to live (rule S22).
-    pub fn hold(&mut self, slot: Slot, name: &str, ttl_ms: u64) {
+    pub fn hold(&mut self, slot: Slot, name: &str, ttl_ms: u64, protocol: u16) {
+        // A client that had the name first would otherwise decide when the lease ends.
+        if let Some((number, named)) = self.named(name)
+            && !named.is_held
+            && protocol >= PROTOCOL_KEPT_NAMES
+        {
+            self.close(number, Ended::Fenced);
+        }
+
         if let Some((number, _)) = self.named(name)
             && let Some(session) = self.sessions.get_mut(&number)
         {

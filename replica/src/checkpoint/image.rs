@@ -503,9 +503,13 @@ mod tests {
         for session in [82, 83] {
             let (after, principal) = (Slot(session), Some("principal"));
             let open = OpenNamed { session, ttl_ms: 84, after, name: "name", principal };
-            preamble.sessions.open_named(Slot(session + 3), &open);
+            preamble.sessions.open_named(
+                Slot(session + 3),
+                &open,
+                quorate_consensus::PROTOCOL_SESSIONS,
+            );
         }
-        preamble.sessions.hold(Slot(87), "lease", 88);
+        preamble.sessions.hold(Slot(87), "lease", 88, quorate_consensus::PROTOCOL_SESSIONS);
         while preamble.sessions.next_change().is_some() {}
 
         let store = EventStore::new(1_000);

@@ -66,6 +66,10 @@ pub(crate) struct ReplicatedState<M: AnyStateMachine + ?Sized> {
     configuration: Option<(Slot, Configuration)>,
     /// The application version that is active after the applied slot.
     pub(crate) version: u32,
+    /// The same for the protocol version.
+    pub(super) protocol: u16,
+    /// The protocol version that the cluster has started with.
+    first_protocol: u16,
     /// The encoded identity that checkpoints get.
     pub(crate) application: Option<Bytes>,
     /// The application versions that `machine` supports.
@@ -192,6 +196,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             limit: CommandLimit::default(),
             configuration: None,
             version: supported.oldest,
+            protocol: 0,
+            first_protocol: 0,
             application: None,
             supported,
             is_compared: false,
@@ -203,11 +209,14 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
 
     /// Switches to the versions of a cluster's first configuration.
     pub(crate) fn begin(&mut self, record: &BootstrapRecord) {
+        self.first_protocol = record.configuration.protocol;
         self.activate(&record.configuration);
     }
 
     fn activate(&mut self, configuration: &Configuration) {
         self.version = configuration.application_version;
+        // A restored cluster may start with a newer protocol than its backup has.
+        self.protocol = configuration.protocol.max(self.first_protocol);
         self.machine.set_unversioned(configuration.is_unversioned);
     }
 
@@ -459,7 +468,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
                 outcomes.on_session_command(command.session());
             } else if let Some(open) = OpenNamed::decode(item) {
                 if self.sessions.is_extended() {
-                    self.sessions.open_named(slot, &open);
+                    self.sessions.open_named(slot, &open, self.protocol);
                 }
                 outcomes.on_session_command(open.session);
             } else if CompareStates::decode(item).is_some() {

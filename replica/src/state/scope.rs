@@ -120,8 +120,8 @@ impl Context {
     /// session ends, and [`session_ended`](crate::StateMachine::session_ended) is called.
     ///
     /// It takes effect at the end of the slot, before any session expires. Such sessions share
-    /// their names and their limit with those of clients, but they survive a restore. The call has
-    /// no effect while a client's session has the name.
+    /// their names and their limit with those of clients, but they survive a restore. No client can
+    /// open a session of this name meanwhile, and one that is open ends as `Fenced`.
     ///
     /// # Panics
     /// Same as [`Context::emit`].

@@ -54,7 +54,7 @@ fn apply(table: &mut SessionTable, slot: Slot, group: &Group, whole: bool) {
             if let Some(command) = SessionCommand::decode(item) {
                 table.control(slot, command);
             } else if let Some(open) = OpenNamed::decode(item).filter(|_| table.is_extended()) {
-                table.open_named(slot, &open);
+                table.open_named(slot, &open, quorate_consensus::PROTOCOL_NEWEST);
             }
         }
         return;

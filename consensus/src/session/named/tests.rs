@@ -1,4 +1,5 @@
 use super::*;
+use crate::PROTOCOL_SESSIONS;
 use crate::batch::{GroupHeader, SessionCommand};
 use crate::session::Admission;
 use bytes::BytesMut;
@@ -9,7 +10,7 @@ const TTL_MS: u64 = 800;
 fn open(table: &mut SessionTable, session: u64, after: u64) {
     let principal = Some("host");
     let open = OpenNamed { session, ttl_ms: TTL_MS, after: Slot(after), name: "a", principal };
-    table.open_named(Slot(after + 1), &open);
+    table.open_named(Slot(after + 1), &open, PROTOCOL_KEPT_NAMES);
 }
 
 fn opened() -> SessionTable {
@@ -57,7 +58,7 @@ fn other_principal_does_not_fence() {
     for principal in [Some("other"), None] {
         let mut table = opened();
         let open = OpenNamed { session: 9, ttl_ms: TTL_MS, after: Slot(6), name: "a", principal };
-        table.open_named(Slot(7), &open);
+        table.open_named(Slot(7), &open, PROTOCOL_KEPT_NAMES);
         assert_eq!((table.next_change(), table.ended(9)), (None, Some(Ended::Fenced)));
         assert!(table.info(7).is_some());
     }
@@ -125,7 +126,7 @@ fn old_renewal_keeps_the_time_to_reconnect() {
 #[test]
 fn rare_elections_keep_no_session_alive() {
     let mut table = opened();
-    table.hold(Slot(8), "long", 60_000);
+    table.hold(Slot(8), "long", 60_000, PROTOCOL_KEPT_NAMES);
     for step in 1..=400u64 {
         table.advance(START_MS + step * 200);
         if step.is_multiple_of(100) {
@@ -138,10 +139,33 @@ fn rare_elections_keep_no_session_alive() {
 
 // Rule S22.
 #[test]
-fn keeping_leaves_a_clients_ttl_alone() {
+fn keeping_takes_the_name_from_a_client() {
     let mut table = opened();
-    table.hold(Slot(8), "a", 10);
+    table.hold(Slot(8), "a", 10, PROTOCOL_KEPT_NAMES);
+    assert_eq!(table.ended(7), Some(Ended::Fenced));
+    table.control(Slot(9), SessionCommand::Close { session: 7 });
+    assert!(table.named("a").unwrap().1.is_held);
+}
+
+// Rule S22.
+#[test]
+fn old_protocol_leaves_the_name_to_a_client() {
+    let mut table = opened();
+    table.hold(Slot(8), "a", 10, PROTOCOL_SESSIONS);
     assert_eq!(expiry_ms(&mut table, 0), TTL_MS);
+}
+
+// Rule S22.
+#[test]
+fn client_fences_a_lease_only_in_old_logs() {
+    for (protocol, is_kept) in [(PROTOCOL_SESSIONS, false), (PROTOCOL_KEPT_NAMES, true)] {
+        let mut table = opened();
+        table.hold(Slot(8), "b", 100, protocol);
+        let open = OpenNamed { session: 9, ttl_ms: 50, after: Slot(8), name: "b", principal: None };
+        table.open_named(Slot(9), &open, protocol);
+        assert_eq!(table.named("b").unwrap().1.is_held, is_kept);
+        assert_eq!(table.ended(9), is_kept.then_some(Ended::Fenced));
+    }
 }
 
 // Rule S22.
@@ -161,7 +185,7 @@ fn ending_spares_an_unannounced_successor() {
 #[test]
 fn held_session_takes_no_commands() {
     let mut table = opened();
-    table.hold(Slot(8), "lease", 100);
+    table.hold(Slot(8), "lease", 100, PROTOCOL_KEPT_NAMES);
     let (number, _) = table.named("lease").unwrap();
     assert_eq!(table.admit(Slot(9), &GroupHeader::new(number, 1, 1, 0)), Admission::NoSession);
     table.control(Slot(9), SessionCommand::Close { session: number });
@@ -172,7 +196,8 @@ fn held_session_takes_no_commands() {
 #[test]
 fn names_are_bounded() {
     let mut table = SessionTable::new();
-    (0..NAMED_SESSIONS_MAX).for_each(|it| table.hold(Slot(1), &alloc::format!("{it}"), 100));
+    (0..NAMED_SESSIONS_MAX)
+        .for_each(|it| table.hold(Slot(1), &alloc::format!("{it}"), 100, PROTOCOL_KEPT_NAMES));
     open(&mut table, 7, 5);
     assert_eq!((table.ended(7), table.len()), (Some(Ended::TooMany), NAMED_SESSIONS_MAX));
 }
