@@ -48,7 +48,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Logger {
         let prefix = span.and_then(|span| Some(span.extensions().get::<Prefix>()?.0.clone()));
         let mut line = prefix.unwrap_or_default();
         let _ = DefaultFields::new().format_fields(format::Writer::new(&mut line), event);
-        let line = c_string(&line);
+        let line = c_string(&quorate::escape(&line));
         // SAFETY: the function and its argument stay valid, and `line` outlives the call.
         callback(|| unsafe { (self.log)(self.argument, level, line.as_ptr()) });
     }

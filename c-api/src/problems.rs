@@ -20,8 +20,8 @@ pub const QUORATE_PROBLEM_NOT_READY: c_int = 5;
 
 /// Adds a problem of your own to the replica's log, status, metrics and health checks, or updates
 /// it. It stays until you call quorate_clear_problem(). `kind` is a stable name for scripts, such
-/// as "queue_full". `message` is one line that says what is wrong and what to do, and the status
-/// page shows it without a login. Reporting a problem does not make the replica reject any request.
+/// as "queue_full". `message` says what is wrong and what to do, and the status page shows it
+/// without a login. Reporting a problem does not make the replica reject any request.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_report_problem(
     replica: Option<&Replica>,

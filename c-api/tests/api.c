@@ -215,7 +215,7 @@ static void failures_and_timers(Node *node) {
 static void own_problems_affect_the_health(Node *node) {
     INVALID(quorate_report_problem(node->replica, "cache_cold", 0, "wait"));
     INVALID(quorate_report_problem(node->replica, "cache_cold", QUORATE_PROBLEM_WARNING, NULL));
-    OK(quorate_report_problem(node->replica, "cache_cold", QUORATE_PROBLEM_NOT_READY, "wait"));
+    OK(quorate_report_problem(node->replica, "cache_cold", QUORATE_PROBLEM_NOT_READY, "a\n\x1b"));
     await_status(node, "\"kind\":\"cache_cold\",\"severity\":\"not_ready\"");
     char *metrics;
     OK(quorate_metrics(node->replica, &metrics));
@@ -285,7 +285,7 @@ static void a_queue_is_bounded_and_outlives_its_replica(Node *node) {
 }
 
 static void count_line(void *lines, int level, const char *line) {
-    REQUIRE(level <= QUORATE_LOG_INFO && *line);
+    REQUIRE(level <= QUORATE_LOG_INFO && *line && !strpbrk(line, "\n\x1b"));
     __atomic_add_fetch((int *)lines, 1, __ATOMIC_RELAXED);
 }
 

@@ -10,6 +10,7 @@
 mod filter;
 
 use crate::arguments::LogFormat;
+use crate::output::{escape, escape_in_json};
 use anyhow::{Context, Result, anyhow};
 use quorate_resp::{AUDIT_TARGET, LogFilter};
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -82,7 +83,10 @@ impl Queue {
 impl Write for Queue {
     /// Queues one line. Never fails and never blocks.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.messages.try_send(Message::Line(line.to_vec())).is_err() {
+        // The subscriber passes on the line breaks in a message or a field.
+        let text = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
+        let escaped = if is_json() { escape_in_json(&text) } else { escape(&text) } + "\n";
+        if self.messages.try_send(Message::Line(escaped.into())).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
@@ -177,9 +181,13 @@ pub fn start(filter: &str, format: LogFormat) -> Result<()> {
     Ok(())
 }
 
+fn is_json() -> bool {
+    FORMAT.get() == Some(&LogFormat::Json)
+}
+
 /// Formats a line like the subscriber does, if the log format is JSON.
 fn json_line(level: Level, message: &str, hint: Option<&str>) -> Option<String> {
-    if FORMAT.get() != Some(&LogFormat::Json) {
+    if !is_json() {
         return None;
     }
     let mut timestamp = String::new();
@@ -193,7 +201,7 @@ fn json_line(level: Level, message: &str, hint: Option<&str>) -> Option<String> 
     if let Some(hint) = hint {
         line["fields"]["hint"] = hint.into();
     }
-    Some(format!("{line}\n"))
+    Some(escape_in_json(&line.to_string()) + "\n")
 }
 
 /// Reports the error that ends the process, in the log format but whatever the filter is.
@@ -210,7 +218,7 @@ pub fn report_error(message: &str, hint: Option<&str>) {
 /// Prints a line to standard error, after all queued log lines.
 pub fn print(line: &str) {
     // An error may quote a remote process.
-    let line: String = line.split('\n').map(|part| crate::output::escape(part) + "\n").collect();
+    let line: String = line.split('\n').map(|part| escape(part) + "\n").collect();
     write(&line);
 }
 
@@ -230,7 +238,7 @@ pub fn finish() {
     }
 }
 
-/// Prints the same message as the standard panic hook, but never blocks the thread forever.
+/// Prints what the standard panic hook does, but never blocks the thread forever.
 fn report_panic(panic: &PanicHookInfo<'_>) {
     let thread = std::thread::current();
     let backtrace = Backtrace::capture();
@@ -238,6 +246,8 @@ fn report_panic(panic: &PanicHookInfo<'_>) {
         BacktraceStatus::Captured => format!("\n{backtrace}"),
         _ => String::new(),
     };
+    // The panic's message follows its location on the next line, and may quote a client's data.
+    let panic = escape(&panic.to_string().replacen('\n', " ", 1));
     let message = format!("thread '{}' {panic}{backtrace}", thread.name().unwrap_or("unnamed"));
     match json_line(Level::ERROR, &message, None) {
         Some(line) => write(&line),
@@ -262,6 +272,23 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn one_event_is_one_line() {
+        let output = Output::default();
+        let mut queue = Queue::start(output.clone()).expect("a thread");
+        queue.write_all(b"key\x1b\nERROR forged\n").expect("never fails");
+        queue.finish();
+        assert_eq!(*output.0.lock().expect("not poisoned"), b"key\\u{1b}\\nERROR forged\n");
+    }
+
+    #[test]
+    fn json_keeps_its_values() {
+        let value = serde_json::json!(["\n\u{7f}\u{9b}\u{202e}"]);
+        let escaped = escape_in_json(&value.to_string());
+        assert_eq!(escaped, r#"["\n\u007f\u009b\u202e"]"#);
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&escaped).expect("JSON"), value);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! versions drop the remaining output and let the command continue. They shadow the standard macros
 //! throughout this crate, but any file in `quorate-server` that prints has to import them.
 
+pub use quorate::escape;
 use std::fmt::Arguments;
 use std::io::Write;
 
@@ -12,14 +13,13 @@ pub fn print(mut output: impl Write, text: Arguments<'_>) {
     let _ = output.write_fmt(text).and_then(|()| output.flush());
 }
 
-/// Escapes control characters, so that text from a remote process cannot move the cursor, hide
-/// output or forge a line when we print it.
+/// Escapes the unprintable characters that JSON allows in a string, without changing its value.
 #[must_use]
-pub fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character.is_control() {
-            true => escaped.extend(character.escape_default()),
+pub fn escape_in_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for character in json.chars() {
+        match character != '\n' && quorate::is_unprintable(character) {
+            true => escaped += &format!("\\u{:04x}", u32::from(character)),
             false => escaped.push(character),
         }
     }

@@ -196,7 +196,7 @@ pub use quorate_replica::{
     StateMachine, View,
 };
 #[doc(hidden)]
-pub use quorate_replica::{ApplicationIdentity, MachineKind, random};
+pub use quorate_replica::{ApplicationIdentity, MachineKind, escape, is_unprintable, random};
 pub use quorate_transport::HostPort;
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;

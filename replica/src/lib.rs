@@ -43,6 +43,7 @@ mod options;
 mod random;
 mod state;
 mod status;
+mod text;
 pub mod threads;
 
 pub use checkpoint::view::CheckpointView;
@@ -105,6 +106,7 @@ pub use status::{
     EVIDENCE_TIMEOUT, Latencies, PeerStatus, Problem, Report, ServiceInfo, Severity,
     SnapshotTransfer, Status, Verdict,
 };
+pub use text::{escape, is_unprintable};
 pub use threads::front_end::FrontEnd;
 pub use threads::runner::Runner;
 pub use threads::spin::Spin;

@@ -1,6 +1,7 @@
 //! Runs the administrative commands against a plain counter, through its admin ports.
 
 use crate::process::{Directory, quorate};
+use quorate::status::{Problem, Severity};
 use quorate::{Builder, BytesMut, CheckpointView, Context, Replica, StateMachine};
 use quorate_rig::{loopback_addresses, until};
 use std::fs::{self, File};
@@ -144,6 +145,18 @@ fn status_finds_every_member_from_one() {
     let printed = service.await_status(2, 1, "It is NOT safe to stop another replica.");
     let row = printed.lines().find(|line| line.starts_with(service.admin(3)));
     assert!(row.is_some_and(|row| row.contains("unreachable")), "{printed}");
+}
+
+#[test]
+fn status_escapes_a_problem_once() {
+    let service = Service::initialized();
+    let message = "full\u{9b}2J\nforged";
+    let problem = Problem::application("queue", Severity::Warning, message);
+    service.replica(1).handle().report_problems("queue", [problem]);
+    service.await_status(1, 0, r"full\u{9b}2J\nforged");
+
+    let (_, printed) = service.command(&["status", "--json", service.admin(1)]);
+    assert!(printed.contains(r#""message": "full\u009b2J\nforged""#), "{printed}");
 }
 
 #[test]

@@ -516,7 +516,7 @@ fn every_test_that_the_security_policy_cites_exists() {
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut code = String::new();
-    for directory in ["quorate", "server", "transport-tcp"] {
+    for directory in ["quorate", "quorate-cli", "server", "transport-tcp"] {
         sources(&root.join(directory), &mut code);
     }
     let policy = read(&root.join("SECURITY.md"));

@@ -56,7 +56,7 @@ impl Cluster {
             )
         })?;
         let local = Some(Selection::new(&directory, &manifest));
-        Ok(Self::new(manifest.client_addresses(), Access { carrier: Carrier::default(), local }))
+        Ok(Self::new(manifest.client_addresses(), Access { local, ..Access::default() }))
     }
 
     /// The members that a configuration file lists, with its credentials. `secret_file` replaces
@@ -96,7 +96,14 @@ impl Cluster {
     pub fn from_config(config: &Config) -> Self {
         let addresses = config.client_addresses();
         let local = Selection::owner_of(&config.replica.directory);
-        Self::new(addresses, Access { carrier: Carrier::Redis(Some(config.clone().into())), local })
+        Self::new(
+            addresses,
+            Access {
+                carrier: Carrier::Redis(Some(config.clone().into())),
+                local,
+                is_verbatim: false,
+            },
+        )
     }
 
     /// The replicas at `addresses`, with the credentials that the command line names.
@@ -125,7 +132,10 @@ impl Cluster {
 
     fn at_admin_ports(addresses: Vec<String>, secret_file: &Path) -> Result<Self> {
         let secret = read_secret(secret_file)?;
-        Ok(Self::new(addresses, Access { carrier: Carrier::AdminPort(secret), local: None }))
+        Ok(Self::new(
+            addresses,
+            Access { carrier: Carrier::AdminPort(secret), ..Access::default() },
+        ))
     }
 
     fn new(addresses: Vec<String>, access: Access) -> Self {

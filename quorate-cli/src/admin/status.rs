@@ -9,6 +9,7 @@ pub use table::text;
 
 use crate::admin::{self, AdminError, Cluster, Poll};
 use crate::arguments::{Requirement, StatusArgs};
+use crate::output::escape_in_json;
 use anyhow::{Result, bail};
 use quorate::NodeId;
 use quorate::options::Durability;
@@ -16,6 +17,7 @@ use quorate::status::{self, PeerStatus, Problem, Status};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// A replica that is this many slots behind is reported as a problem.
@@ -26,7 +28,9 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 /// # Errors
 /// When there are no addresses to ask, the login file cannot be read, or another cluster answers.
 pub fn run(args: &StatusArgs) -> Result<ExitCode> {
-    let mut polls = Cluster::select(&args.cluster, &args.replicas)?.poll_members();
+    let mut cluster = Cluster::select(&args.cluster, &args.replicas)?;
+    Arc::get_mut(&mut cluster.access).expect("no poll has begun").is_verbatim = args.json;
+    let mut polls = cluster.poll_members();
     // Without a login we know nothing about the cluster, so don't report an outage.
     let mut errors = polls.iter().filter_map(|poll| poll.status.as_ref().err());
     if let Some(error) = errors.find(|error| matches!(error, AdminError::LoginFile { .. })) {
@@ -184,7 +188,7 @@ fn json(polls: &[Poll]) -> String {
             }),
         })
         .collect();
-    serde_json::to_string_pretty(&entries).unwrap_or_default()
+    escape_in_json(&serde_json::to_string_pretty(&entries).unwrap_or_default())
 }
 
 /// The latency of recent writes at the leader, broken down by stage in chronological order.

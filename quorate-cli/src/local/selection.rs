@@ -57,7 +57,7 @@ impl Selection {
             || original_members.any(|(node, original)| node == status.node.0 && original == address)
         {
             return Err(AdminError::OtherCluster {
-                found: data.into(),
+                found: escape(&status.server.directory).into(),
                 expected: expected.clone(),
             });
         }

@@ -139,8 +139,7 @@ async fn reply(path: &str, site: &Site) -> (&'static str, String) {
         ("/healthz", _) => (OK, "running\n".into()),
         ("/ready", Some(replica)) => probe(replica.readiness().await, |it| it.ready),
         ("/ready/cluster", Some(replica)) => {
-            let verdict = replica.health().await.map(|it| it.verdict.unwrap_or_default());
-            probe(verdict, |it| it.safe_to_stop)
+            probe(replica.cluster_readiness().await, |it| it.safe_to_stop)
         }
         ("/metrics" | "/ready" | "/ready/cluster", None) => {
             (UNAVAILABLE, "the replica is starting\n".into())

@@ -4,7 +4,8 @@ use super::{Cluster, wait};
 use quorate::metrics::{Kind, Page};
 use quorate::options::StorageBackend;
 use quorate::status::{Problem, Severity};
-use quorate::{Client, ClientOptions, NodeId, Replica, StartError};
+use quorate::{BytesMut, CheckpointView, Client, ClientOptions, Context, NodeId};
+use quorate::{Replica, StartError, StateMachine};
 use quorate_rig::machines::Counter;
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -160,4 +161,72 @@ fn unusable_address_is_an_error() {
     assert!(matches!(start("9101".into()), Err(StartError::Options(_))));
     drop(cluster);
     start(taken).unwrap();
+}
+
+const FORGERY: &str = "hunter2\x1b[2J\nforged";
+const ESCAPED: &str = r"hunter2\u{1b}[2J\nforged";
+
+/// Quotes its data in every failure.
+struct Indiscreet;
+
+impl StateMachine for Indiscreet {
+    fn apply(&mut self, _: &Context, command: &[u8], _: &mut BytesMut) {
+        assert!(command.is_empty(), "{FORGERY}");
+    }
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {
+        panic!("{FORGERY}");
+    }
+
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+        Some(CheckpointView::new(|_| Err(io::Error::other(FORGERY))))
+    }
+
+    fn restore(&mut self, _: &mut dyn io::Read, _: u32) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn probes_hide_the_state_machines_text() {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = Replica::builder(1).members(["127.0.0.1:0"]).directory(directory.path());
+    let builder = builder.segment_bytes(1 << 20).monitoring("127.0.0.1:0");
+    let replica = builder.start(Indiscreet).inspect(crate::init).unwrap();
+    let handle = replica.handle();
+    let check = |summary: &str| {
+        wait(summary, || get(&replica, "/ready").1.contains(summary).then_some(()));
+        for path in ["/ready", "/ready/cluster", "/healthz", "/metrics"] {
+            let text = get(&replica, path).1;
+            assert!(!text.contains("hunter2"), "{path}: {text}");
+        }
+        let report = handle.health().wait().unwrap();
+        assert!(report.problem.as_ref().unwrap().to_string().contains(ESCAPED), "{report:?}");
+        assert!(format!("{:?}", report.verdict).contains("hunter2"), "{report:?}");
+    };
+
+    handle.propose(b"").wait().unwrap();
+    let failure = handle.query(b"", quorate::Consistency::Linearizable).wait().unwrap_err();
+    assert!(failure.to_string().contains(ESCAPED), "{failure}");
+    handle.checkpoint().wait().unwrap_err();
+    check("the last checkpoint failed");
+    handle.propose(b"poison").wait().unwrap_err();
+    check("has stopped executing commands");
+}
+
+#[test]
+fn reported_text_stays_on_its_line() {
+    let cluster = Cluster::of(1);
+    let problem = Problem::application("queue", Severity::Warning, FORGERY);
+    assert_eq!(problem.to_string(), ESCAPED);
+    cluster.handle(1).report_problems("jobs", [problem]);
+    cluster.handle(1).add_metrics(|page, _| {
+        page.family(Kind::Gauge, "jobs", FORGERY, [(format!("queue=\"{FORGERY}\""), 7.0)]);
+    });
+
+    let expected = (200, format!("ready\nwarning: {ESCAPED}\n"));
+    wait("the warning", || (get(cluster.replica(1), "/ready") == expected).then_some(()));
+    let page = get(cluster.replica(1), "/metrics").1;
+    assert!(page.ends_with("\njobs{queue=\"hunter2 [2J forged\"} 7\n"), "{page}");
+    assert!(!page.contains("\nforged"), "{page}");
 }

@@ -10,7 +10,7 @@ use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::{Pending, ReplySender};
 use crate::state::guard::guard;
 use crate::status::verdict::{Scope, evidence_slot, first_obstacle, has_own_write, judge};
-use crate::status::{Availability, EVIDENCE_TIMEOUT, Report, Verdict};
+use crate::status::{Availability, EVIDENCE_TIMEOUT, Problem, Report, Verdict};
 use quorate_consensus::Slot;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -44,9 +44,18 @@ struct Evidence {
     asked_at: Instant,
 }
 
+/// Who reads a verdict.
+#[derive(Clone, Copy)]
+enum Audience {
+    Operator,
+    /// Probes have no login, so they must not see the state machine's own text.
+    Anyone,
+}
+
 struct Check {
     number: u64,
     scope: Scope,
+    audience: Audience,
     evidence: Evidence,
     /// Receives the outcome, unless the check only serves the metrics.
     reply: Option<Box<dyn FnOnce(Verdict) + Send>>,
@@ -58,7 +67,11 @@ impl Check {
         let Examination { status, problems, .. } = examination;
         let Evidence { slot, asked_at } = self.evidence;
         let has_write = has_own_write(status, slot, Duration::ZERO) && !was_absent;
-        let verdict = judge(status, problems, slot, has_write);
+        let shown = match self.audience {
+            Audience::Operator => problems,
+            Audience::Anyone => &problems.iter().map(Problem::redacted).collect(),
+        };
+        let verdict = judge(status, shown, slot, has_write);
         let is_reached = match self.scope {
             Scope::Replica => verdict.ready,
             Scope::Cluster => verdict.safe_to_stop,
@@ -76,31 +89,44 @@ impl Check {
 
 impl Handle {
     /// Checks this replica and its cluster, and resolves to a [`Report`] with a [`Verdict`]. This
-    /// is what `/ready/cluster` and `quorate status` show.
+    /// is what `quorate status` shows. It includes the text of the state machine's panics and
+    /// errors, which may quote your data.
     ///
     /// If there is no recent write, the replica commits an empty one. The answer comes within
     /// [`EVIDENCE_TIMEOUT`], even if the replica hangs or has stopped.
     #[must_use]
     pub fn health(&self) -> Pending<Report> {
         let handle = self.clone();
-        self.check(Scope::Cluster, move |it| Report { verdict: Some(it), ..handle.report() })
+        self.check(Scope::Cluster, Audience::Operator, move |it| Report {
+            verdict: Some(it),
+            ..handle.report()
+        })
     }
 
     /// Like [`Handle::health`], but only waits for [`Verdict::ready`], so that a voter that is down
-    /// does not delay the answer. This is what `/ready` shows.
+    /// does not delay the answer. This is what `/ready` shows. It leaves out the state machine's
+    /// own text, so you can serve it without a login.
     #[must_use]
     pub fn readiness(&self) -> Pending<Verdict> {
-        self.check(Scope::Replica, |verdict| verdict)
+        self.check(Scope::Replica, Audience::Anyone, |verdict| verdict)
+    }
+
+    /// Like [`Handle::readiness`], but waits for [`Verdict::safe_to_stop`]. This is what
+    /// `/ready/cluster` shows.
+    #[must_use]
+    pub fn cluster_readiness(&self) -> Pending<Verdict> {
+        self.check(Scope::Cluster, Audience::Anyone, |verdict| verdict)
     }
 
     fn check<T: Send + 'static>(
         &self,
         scope: Scope,
+        audience: Audience,
         convert: impl FnOnce(Verdict) -> T + Send + 'static,
     ) -> Pending<T> {
         let (sender, receiver): (ReplySender<T>, _) = oneshot::channel();
         let reply = move |verdict| drop(sender.send(Ok(convert(verdict))));
-        match self.begin_check(scope, Some(Box::new(reply))) {
+        match self.begin_check(scope, audience, Some(Box::new(reply))) {
             Ok(()) => Pending::receiving(receiver),
             Err(reason) => Pending::known(Err(Failure::Rejected(reason))),
         }
@@ -109,6 +135,7 @@ impl Handle {
     fn begin_check(
         &self,
         scope: Scope,
+        audience: Audience,
         reply: Option<Box<dyn FnOnce(Verdict) + Send>>,
     ) -> Result<(), Reason> {
         let evidence = Evidence { slot: evidence_slot(&self.status()), asked_at: Instant::now() };
@@ -126,7 +153,7 @@ impl Handle {
             checks.started_at = Some(evidence.asked_at);
         }
         let number = self.shared.health.checks_begun.fetch_add(1, Ordering::AcqRel) + 1;
-        checks.waiting.push(Check { number, scope, evidence, reply });
+        checks.waiting.push(Check { number, scope, audience, evidence, reply });
         self.shared.wake();
         Ok(())
     }
@@ -182,7 +209,7 @@ impl Handle {
         drop(checks);
         if started_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
             // After an error, the next call tries again.
-            let _ = self.begin_check(Scope::Cluster, None);
+            let _ = self.begin_check(Scope::Cluster, Audience::Anyone, None);
         }
 
         let Examination { status, problems, .. } = examination;

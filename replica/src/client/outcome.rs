@@ -2,6 +2,7 @@
 
 use crate::events::position::Position;
 use crate::state::version::UnsupportedVersion;
+use crate::text::escape;
 use bytes::Bytes;
 use quorate_consensus::session::Ended;
 use quorate_consensus::{NodeId, ReconfigurationError, Slot, Versions};
@@ -184,7 +185,7 @@ pub enum Reason {
     ReplayDiffers(String),
     /// The query panicked or returned this error. Nothing else is affected, and a remote client
     /// does not retry the query on another replica.
-    #[error("the query failed: {0}")]
+    #[error("the query failed: {}", escape(.0))]
     QueryFailed(String),
     /// This replica's state has diverged from the majority's.
     #[error("this replica's state differs from the other replicas'; try another replica")]
@@ -222,7 +223,7 @@ pub enum Reason {
     SessionEnded(Ended),
     /// The name or the time to live of a session is out of range, or the client's certificate has
     /// no clear name.
-    #[error("cannot open the session: {0}")]
+    #[error("cannot open the session: {}", escape(.0))]
     InvalidSession(String),
     /// The subscriber has fallen so far behind that it has missed events.
     #[error(
@@ -336,7 +337,7 @@ pub enum Reason {
         found: u64,
     },
     /// An error message from a remote replica.
-    #[error("{0}")]
+    #[error("{}", escape(.0))]
     Remote(String),
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod stored;
 pub(crate) mod unnamed;
 
 use crate::state::state_machine::StateMachine;
+use crate::text::escape;
 use bytes::Bytes;
 use schema::Schema;
 use serde::{Deserialize, Serialize};
@@ -55,7 +56,7 @@ pub struct ApplicationIdentity {
 /// Data or a peer belongs to another application or shard, or to a release with incompatible types.
 /// The message names both sides.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0}")]
+#[error("{}", escape(.0))]
 pub struct ApplicationMismatch(String);
 
 impl From<ApplicationMismatch> for io::Error {
@@ -267,7 +268,7 @@ impl fmt::Display for ApplicationIdentity {
         };
         match self.name() {
             "" => write!(f, "an unnamed application ({kind})"),
-            name => write!(f, "`{name}` ({kind})"),
+            name => write!(f, "`{}` ({kind})", escape(name)),
         }
     }
 }

@@ -534,7 +534,7 @@ impl Node {
                 self.parts.links.on_client_address(from, &address)
             }
             Message::Goodbye { reason, .. } => {
-                let reason = String::from_utf8_lossy(&reason);
+                let reason = crate::text::escape(&String::from_utf8_lossy(&reason));
                 tracing::error!(peer = %from, %reason, "the peer rejected this replica");
             }
             message => match self.running() {

@@ -6,6 +6,7 @@ use crate::state::guard::{guard, guard_io};
 use crate::state::state_digests::UNDECLARED_FORMAT;
 use crate::state::state_machine::{AnyStateMachine, CommandFilter, Describer};
 use crate::state::version::supported_versions;
+use crate::text::escape;
 use quorate_consensus::Versions;
 use std::io;
 
@@ -56,7 +57,7 @@ impl Capabilities {
         let name = name.unwrap_or_default();
         match &name[..name.floor_char_boundary(DESCRIPTION_BYTES_MAX)] {
             "" => format!("a command of {} bytes", command.len()),
-            name => format!("command {name} ({} bytes)", command.len()),
+            name => format!("command {} ({} bytes)", escape(name), command.len()),
         }
     }
 }

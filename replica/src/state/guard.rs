@@ -9,6 +9,7 @@
 //!   same input reaches every replica, so anything harsher would let one request stop the cluster.
 //! * If it was only a hint (`prefetch`, `next_deadline_ms`, …), the replica uses a safe default.
 
+use crate::text::{escape, is_unprintable};
 use std::any::Any;
 use std::cell::Cell;
 use std::io;
@@ -34,16 +35,26 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// The message may quote a client's command, and goes to logs that don't escape it.
+    #[cold]
+    pub(crate) fn from_error(error: io::Error) -> Self {
+        let text = error.to_string();
+        match text.contains(is_unprintable) {
+            true => Self::Error(io::Error::new(error.kind(), escape(&text))),
+            false => Self::Error(error),
+        }
+    }
+
     #[cold]
     fn from_unwind(payload: Box<dyn Any + Send>) -> Self {
         // The C API unwinds with an error to fail a method that has no `Result`.
         let payload = match payload.downcast() {
-            Ok(error) => return Self::Error(*error),
+            Ok(error) => return Self::from_error(*error),
             Err(payload) => payload,
         };
         let text = payload.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message");
-        let text = text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)].to_owned();
+        let text = escape(&text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)]);
         // The payload is the application's value, so its destructor can panic too.
         std::mem::forget(catch_unwind(AssertUnwindSafe(|| drop(payload))));
         Self::Panic(text)
@@ -73,7 +84,7 @@ pub fn guard<R>(call: impl FnOnce() -> R) -> Result<R, Fault> {
 
 /// [`guard`] for a call whose errors and panics are handled alike.
 pub(crate) fn guard_io<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    guard(call)?
+    Ok(guard(call)?.map_err(Fault::from_error)?)
 }
 
 /// Drops one of the application's values. The panic hook reports a panicking destructor.

@@ -6,6 +6,7 @@ mod severity;
 pub use severity::Severity;
 
 use crate::state::version::UnsupportedVersion;
+use crate::text::escape;
 use quorate_consensus::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -373,7 +374,7 @@ pub enum Problem {
     RecoveryUnfinished { voters: usize, missing: Vec<NodeId> },
 
     /// A problem that this version of the library does not define, from another replica's status.
-    #[error("{text}")]
+    #[error("{}", escape(.text))]
     Other { text: String },
     /// One of the application's own problems: see [`Problem::application`].
     #[error(transparent)]
@@ -383,14 +384,14 @@ pub enum Problem {
 
 /// A problem that only the application can see. In JSON, it looks like the library's problems.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
-#[error("{message}")]
+#[error("{}", escape(.message))]
 #[non_exhaustive]
 pub struct ApplicationProblem {
     /// A stable name for scripts, such as `queue_full`.
     pub kind: String,
     /// Which health checks it fails.
     pub severity: Severity,
-    /// One line that says what is wrong and what to do. The status page shows it without a login.
+    /// What is wrong and what to do. The status page shows it without a login.
     pub message: String,
     #[serde(flatten)]
     details: BTreeMap<String, Value>,
@@ -421,6 +422,25 @@ impl Problem {
         message: impl Into<String>,
     ) -> Self {
         ApplicationProblem::new(kind, severity, message).into()
+    }
+
+    /// The same problem without the state machine's own text, which may quote commands or data.
+    pub(crate) fn redacted(&self) -> Self {
+        let mut problem = self.clone();
+        let (text, replacement) = match &mut problem {
+            Self::StateMachineFailed { cause } => (cause, "the state machine failed (see the log)"),
+            Self::StateMachineSlow { subject, .. } => (subject, "a request"),
+            Self::RestoreFailed { cause } => {
+                (cause, "the checkpoint cannot be restored (see the log)")
+            }
+            Self::SnapshotNotRestored { cause } => (cause, "cannot restore it (see the log)"),
+            Self::StorageFailed { cause }
+            | Self::CheckpointFailed { cause }
+            | Self::SnapshotNotStored { cause } => (cause, "see the log"),
+            _ => return problem,
+        };
+        *text = replacement.into();
+        problem
     }
 }
 

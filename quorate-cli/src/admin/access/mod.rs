@@ -39,6 +39,8 @@ pub struct Access {
     pub(super) carrier: Carrier,
     /// The local cluster that the replicas must belong to, if any.
     pub(super) local: Option<Selection>,
+    /// Whether a status keeps its control characters, because it is only printed as JSON.
+    pub(super) is_verbatim: bool,
 }
 
 /// The port that carries the requests.
@@ -127,7 +129,8 @@ impl Access {
             }
         };
         let status = json
-            .and_then(|json| serde_json::from_value(escape_json(json)))
+            .map(|json| if self.is_verbatim { json } else { escape_json(json) })
+            .and_then(serde_json::from_value)
             .map_err(|error| AdminError::Reply(error.to_string()))?;
         if let Some(local) = &self.local {
             local.check(address, &status)?;

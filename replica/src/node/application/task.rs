@@ -208,7 +208,7 @@ impl Task {
             Ok(Summary::of(state))
         };
         // After a panic the state machine is dropped, so its state does not matter.
-        self.result = guard(work).and_then(|result| result.map_err(Fault::Error));
+        self.result = guard(work).and_then(|result| result.map_err(Fault::from_error));
     }
 }
 

@@ -1,6 +1,7 @@
 //! Writes metrics in the Prometheus text format.
 
 use crate::status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
+use crate::text::is_unprintable;
 use std::fmt::Write;
 
 /// Microseconds per second.
@@ -97,6 +98,7 @@ impl Page {
         let known = self.families.iter().position(|(known, _)| known == name);
         self.current = known.unwrap_or(self.families.len());
         if known.is_none() {
+            let help = printable(help);
             let head = format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
             self.families.push((name.into(), head));
         }
@@ -107,7 +109,12 @@ impl Page {
         // Writing to a string cannot fail.
         let _ = match labels {
             "" => writeln!(text, "{name} {value}"),
-            labels => writeln!(text, "{name}{{{labels}}} {value}"),
+            labels => writeln!(text, "{name}{{{}}} {value}", printable(labels)),
         };
     }
+}
+
+/// A line break would forge a sample, and the format has no escapes for other control characters.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(is_unprintable, " ")
 }

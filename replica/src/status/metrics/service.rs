@@ -1,5 +1,6 @@
 //! The metrics about a replica's health, its cluster and the service around it.
 
+use super::page::printable;
 use super::{Kind, Page};
 use crate::status::{PeerStatus, Problem, ServiceInfo, Status, Verdict};
 use rustix::fs::statvfs;
@@ -67,8 +68,7 @@ pub(super) fn topology(page: &mut Page, status: &Status) {
 
 /// Truncates and escapes a message, which may come from a peer, for use as a label's value.
 fn label_value(message: &str) -> String {
-    let printable = message.chars().map(|char| if char.is_control() { ' ' } else { char });
-    let message: String = printable.take(MESSAGE_CHARS_MAX).collect();
+    let message: String = printable(message).chars().take(MESSAGE_CHARS_MAX).collect();
     message.replace('\\', r"\\").replace('"', r#"\""#)
 }
 

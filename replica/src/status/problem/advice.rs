@@ -2,6 +2,7 @@
 
 use super::Problem;
 use crate::status::{PeerStatus, Status};
+use crate::text::escape;
 use quorate_consensus::{Address, NodeId};
 
 impl Problem {
@@ -46,7 +47,7 @@ impl Problem {
     /// The message followed by the hint, on one line.
     #[must_use]
     pub fn with_hint(&self) -> String {
-        self.hint().map_or_else(|| self.to_string(), |hint| format!("{self}. {hint}"))
+        escape(&self.hint().map_or_else(|| self.to_string(), |hint| format!("{self}. {hint}")))
     }
 
     /// The message and its hint, followed by the address and any link error of each replica that
@@ -77,7 +78,7 @@ impl Problem {
             text +=
                 &format!(". In all, {fallbacks} of this replica's {links} links have fallen back");
         }
-        text
+        escape(&text)
     }
 
     fn replicas_to_check(&self, own: NodeId, down: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
