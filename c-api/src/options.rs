@@ -294,7 +294,7 @@ pub unsafe extern "C" fn quorate_options_add_member(
 ///
 /// Any release may change or remove these expert options:
 ///
-/// unstable.spin               100us   How long the replica's thread polls before it sleeps.
+/// unstable.spin               100us   How long the replica's threads poll before they sleep.
 /// unstable.passive            false   Lets the NIC vote. Needs "memory", and RDMA or "shm".
 /// unstable.batch_bytes_max    128KiB  The size at which a batch of commands is full.
 /// unstable.window_bytes_max   64MiB   How many bytes may be proposed but not yet committed.

@@ -89,6 +89,7 @@ mod role;
 mod serialize;
 pub mod session;
 mod settings;
+pub mod spin;
 mod stamp;
 pub mod trace;
 mod types;

@@ -109,4 +109,3 @@ pub use status::{
 pub use text::{escape, is_unprintable};
 pub use threads::front_end::FrontEnd;
 pub use threads::runner::Runner;
-pub use threads::spin::Spin;

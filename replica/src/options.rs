@@ -142,7 +142,7 @@ pub struct NodeOptions {
     /// except for a shard. Default: 64 MiB.
     pub checkpoint_bytes_per_second: u64,
     /// A CPU reserved for the replica's thread, numbered as in `taskset`. The thread is pinned to
-    /// it and polls without ever yielding or blocking, so [`UnstableOptions::spin`] has no effect.
+    /// it and polls without ever yielding or blocking, whatever [`UnstableOptions::spin`] says.
     /// This gives the lowest latency, but keeps the CPU busy even when the replica is idle.
     /// Default: none.
     ///
@@ -207,9 +207,9 @@ pub struct UnstableOptions {
     /// in the background. Zero disables the scrub. The pause is also at least ten times as long as
     /// the last pass took. Default: 30 s.
     pub scrub_interval: Duration,
-    /// How long the replica's thread polls for work before it blocks; zero disables polling. The
-    /// thread yields its core while it polls, and skips polling if most recent waits were longer
-    /// than this. Default: 100 µs.
+    /// How long the replica's thread and the log's sync thread poll for work before they block;
+    /// zero disables polling. A thread yields its core while it polls, and skips polling if most
+    /// recent waits were longer than this. Default: 100 µs.
     pub spin: Duration,
 }
 

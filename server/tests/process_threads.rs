@@ -110,6 +110,21 @@ fn only_the_sync_thread_writes_the_log() {
 }
 
 #[test]
+fn the_sync_thread_polls_before_it_sleeps() {
+    let (_cluster, mut client, process) = start_one("sync-spin", "file", |config| {
+        config.unstable.spin = Some(Duration::from_secs(10));
+        config.unstable.segment_bytes = Some(1 << 20);
+    });
+    let stat = format!("/proc/{}/stat", threads(process, "quorate-sync")[0]);
+    let sleeps = (0..20).filter(|_| {
+        set(&mut client, "key", b"value");
+        fs::read_to_string(&stat).unwrap().contains(") S ")
+    });
+    // It can also sleep for a lock.
+    assert!(sleeps.count() < 10);
+}
+
+#[test]
 #[ignore = "slow"]
 fn the_log_reuses_its_segments_instead_of_zeroing_new_ones() {
     const VALUE_BYTES: usize = 28_000;

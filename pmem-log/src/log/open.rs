@@ -10,7 +10,7 @@ use crate::segments::{SegmentAllocator, segment_name};
 use crate::sync::staging::Staging;
 use crate::sync::sync_thread::{SyncDriver, SyncSteps, SyncThread};
 use crate::sync::worker::Wake;
-use quorate_consensus::Incarnation;
+use quorate_consensus::{Incarnation, Nanos};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -135,6 +135,13 @@ impl Log {
     pub fn maintain_in_background(&mut self) {
         let allocator = Arc::clone(&self.allocator);
         self.maintenance.get_or_insert_with(|| MaintenanceThread::new(allocator));
+    }
+
+    /// Lets the sync thread poll for up to `limit` before it blocks, as long as that pays off.
+    pub fn set_spin(&self, limit: Nanos) {
+        if let Writer::Grouped(grouped) = &self.writer {
+            grouped.thread.set_spin(limit);
+        }
     }
 }
 

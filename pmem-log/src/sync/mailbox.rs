@@ -4,6 +4,7 @@ use crate::segments::Retired;
 use crate::side_file::Overwrite;
 use crate::sync::group::{SyncGroup, WriteResult};
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use quorate_consensus::spin::Spin;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,6 +31,8 @@ pub(crate) struct Messages {
     /// Whether the log's thread blocks until there is an outcome.
     pub(crate) is_awaited: bool,
     pub(crate) stop: bool,
+    /// Whether a worker with its own thread polls for the next task.
+    pub(crate) spin: Spin,
 }
 
 /// A task for the worker.

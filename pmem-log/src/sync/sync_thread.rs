@@ -10,7 +10,8 @@ use crate::sync::group::{SyncGroup, WriteResult};
 use crate::sync::mailbox::Mailbox;
 use crate::sync::worker::{Wake, Worker};
 use parking_lot::{Mutex, MutexGuard};
-use quorate_consensus::Buggify;
+use quorate_consensus::spin::Spin;
+use quorate_consensus::{Buggify, Nanos};
 use std::fmt;
 use std::io;
 use std::sync::{Arc, Weak};
@@ -85,6 +86,10 @@ impl SyncThread {
             }
         };
         Ok(Self { mailbox, running: Some(running), waiting: None, in_flight: None })
+    }
+
+    pub(crate) fn set_spin(&self, limit: Nanos) {
+        self.mailbox.lock().spin = Spin::new(limit);
     }
 
     pub(crate) fn is_idle(&self) -> bool {

@@ -8,6 +8,7 @@ use crate::segments::{SegmentAllocator, ZeroFill};
 use crate::side_file::Overwrite;
 use crate::sync::group::{Piece, SyncGroup, WriteResult};
 use crate::sync::mailbox::{Mailbox, SyncTask};
+use quorate_consensus::Nanos;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
@@ -111,21 +112,31 @@ impl Worker {
 
     /// Runs tasks until the log stops the worker or a write fails.
     pub(crate) fn run(mut self) {
+        let started_at = Instant::now();
         loop {
-            let task = self.wait_for_task();
+            let task = self.wait_for_task(started_at);
             if !self.run_task(task) {
                 return;
             }
         }
     }
 
-    fn wait_for_task(&self) -> SyncTask {
-        let mut messages = self.mailbox.lock();
+    /// A client that waits for each reply sends its next command soon after a sync. Polling for it
+    /// takes this thread's wake-up off that command's latency.
+    fn wait_for_task(&self, started_at: Instant) -> SyncTask {
         loop {
+            let now = Nanos(nanos_since(started_at));
+            let mut messages = self.mailbox.lock();
             if let Some(task) = messages.next_task(self.should_prepare()) {
+                messages.spin.on_work(now);
                 return task;
             }
-            self.mailbox.changed.wait(&mut messages);
+            if messages.spin.continues(now) {
+                drop(messages);
+                thread::yield_now();
+            } else {
+                self.mailbox.changed.wait(&mut messages);
+            }
         }
     }
 

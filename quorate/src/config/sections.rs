@@ -327,7 +327,7 @@ pub struct UnstableConfig {
     pub followers: Followers,
     /// Whether an idle cluster stops its heartbeats until the next request.
     pub quiesce: Option<bool>,
-    /// How long the replica's thread polls before it blocks.
+    /// How long the replica's thread and the log's sync thread poll before they block.
     #[serde(with = "units::duration")]
     pub spin: Option<Duration>,
     /// Accepted, but has no effect.

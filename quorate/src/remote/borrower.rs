@@ -7,7 +7,8 @@
 use super::options::nanos;
 use super::shared_tasks::{SharedTasks, WATCH_INTERVAL};
 use parking_lot::Mutex;
-use quorate_replica::{Spin, WaitingWork};
+use quorate_consensus::spin::Spin;
+use quorate_replica::WaitingWork;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::time::{Duration, Instant};

@@ -168,7 +168,7 @@ impl Node {
     pub(crate) fn drive_storage(&mut self) {
         let Parts { checkpoints, log, env, .. } = &mut self.parts;
         checkpoints.drive(env.options.checkpoint_bytes_per_second);
-        log.drive();
+        log.drive(&env.options);
     }
 
     pub(crate) fn options(&self) -> &NodeOptions {

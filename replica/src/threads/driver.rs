@@ -12,13 +12,13 @@
 
 use super::front_end::FrontEnd;
 use super::handover::{Handover, State};
-use super::spin::Spin;
 use crate::client::local_client::LocalClient;
 use crate::clock::Clock;
 use crate::node::Turn;
 use crate::options::nanos;
 use crate::state::guard;
 use parking_lot::{Mutex, MutexGuard};
+use quorate_consensus::spin::Spin;
 use quorate_ffi::thread::{DedicatedCore, Launcher};
 use quorate_transport::Wake;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -13,7 +13,6 @@ mod handover;
 mod hosted;
 mod parking;
 pub(crate) mod runner;
-pub(crate) mod spin;
 
 pub use driver::{Driver, Polling, Replicas};
 pub use hosted::Hosted;

@@ -75,8 +75,9 @@ impl ReplicaLog {
     }
 
     /// Prepares the log for a real event loop.
-    pub(crate) fn drive(&mut self) {
+    pub(crate) fn drive(&mut self, options: &NodeOptions) {
         self.log.maintain_in_background();
+        self.log.set_spin(nanos(options.unstable.spin));
     }
 
     /// See [`Log::index_history`].

@@ -1,6 +1,6 @@
 //! Adaptive polling, which decides whether an idle thread keeps polling or blocks.
 
-use quorate_consensus::Nanos;
+use crate::Nanos;
 
 /// The credit is capped at this many spin times, both above and below zero.
 const CREDIT_MAX: i64 = 32;
@@ -12,7 +12,7 @@ const WAITS_PER_TRIAL: i64 = 64;
 /// Work that arrives within the spin time saves a wake-up, and earns credit. A longer wait costs as
 /// much credit as it took. As a result, a thread blocks immediately if its work is rare, or if it
 /// shares its core with a thread that does not yield.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Spin {
     /// Maximum time to poll after the last work, in nanoseconds.
     limit: i64,
