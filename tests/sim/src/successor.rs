@@ -7,8 +7,8 @@
 //! enter the new cluster.
 //!
 //! Old replicas come back while the new ones are running. After a recovery or a restore they
-//! must retire; otherwise a majority of them carries on as a second cluster. Each cluster is checked
-//! against its own votes and values, so anything that leaks between the two violates an invariant.
+//! must retire; otherwise a majority of them carries on as a second cluster. Each cluster is
+//! checked against its own votes and values, so anything that leaks between them is a violation.
 
 use crate::application::Instance;
 use crate::backup::Backup;

@@ -57,8 +57,8 @@ enum State {
     /// It was dropped after a panic or a storage error. Only a restart leaves this state.
     Failed(Box<Problem>),
     /// Its state is older than any version that it supports (rule V5), or its replay has differed
-    /// (rule D5). That counts as a failure until a peer's snapshot has arrived. `at_least` is a slot
-    /// after the cause, once we know one.
+    /// (rule D5). That counts as a failure until a peer's snapshot has arrived. `at_least` is a
+    /// slot after the cause, once we know one.
     AwaitingSnapshot { machine: Box<Machine>, problem: Box<Problem>, at_least: Option<Slot> },
 }
 
