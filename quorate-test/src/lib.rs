@@ -270,8 +270,7 @@ impl Simulation {
         command: impl Fn(&mut Rng, &[(M::Command, M::Reply)]) -> M::Command + Send + Sync + 'static,
         query: impl Fn(&mut Rng, &[(M::Command, M::Reply)]) -> M::Query + Send + Sync + 'static,
     ) -> Self {
-        let encoded = "cannot encode a generated request, because postcard does not support its \
-                       type: avoid `serde(flatten)` and sequences of unknown length";
+        let encoded = "a generated request can be encoded";
         // Generated commands contain no secrets, and a failure report needs their contents.
         let show = |bytes: &[u8]| match Typed::<M>::decode_command(bytes) {
             Some(command) => format!("{command:?}"),

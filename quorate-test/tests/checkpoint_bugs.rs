@@ -3,10 +3,10 @@
 use quorate::{BytesMut, CheckpointView, Context, StateMachine, TypedContext, TypedStateMachine};
 use quorate_test::Simulation;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 #[test]
-fn state_in_hash_order_is_found() {
+fn hash_map_in_a_typed_state_is_harmless() {
     #[derive(Clone, Default, Serialize, Deserialize)]
     struct Votes(HashMap<u8, u32>);
 
@@ -24,6 +24,29 @@ fn state_in_hash_order_is_found() {
     }
 
     let simulation = Simulation::typed(Votes::default, |random, _| random.u8(..5), |_, _| ());
+    simulation.check(0..2).unwrap();
+}
+
+#[test]
+fn state_in_hash_order_is_found() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Voters(Vec<u8>);
+
+    impl TypedStateMachine for Voters {
+        type Command = u8;
+        type Reply = ();
+        type Query = ();
+        type Answer = usize;
+        fn apply(&mut self, _: &TypedContext<Self>, voter: u8) {
+            let unique: HashSet<u8> = self.0.drain(..).chain([voter]).collect();
+            self.0.extend(unique);
+        }
+        fn query(&self, _: &TypedContext<Self>, (): ()) -> usize {
+            self.0.len()
+        }
+    }
+
+    let simulation = Simulation::typed(Voters::default, |random, _| random.u8(..5), |_, _| ());
     let violation = simulation.check(0..100).unwrap_err();
     assert!(violation.problem.contains("the states of two replicas differ"), "{violation}");
 }

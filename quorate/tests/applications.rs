@@ -1,5 +1,7 @@
 //! Tests that data, peers and clients are only used by the application that they belong to.
 
+#[cfg(feature = "typed")]
+mod messages;
 mod replays;
 #[cfg(feature = "typed")]
 mod types;
@@ -49,6 +51,14 @@ impl Site {
     fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let paths = std::fs::read_dir(self.path()).unwrap().map(|entry| entry.unwrap().path());
         paths.map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
+    }
+
+    /// Stops `replica`, and undoes whatever it has written while stopping.
+    fn crash(&self, replica: Replica) {
+        let files = self.files();
+        drop(replica);
+        self.files().into_keys().for_each(|path| std::fs::remove_file(path).unwrap());
+        files.into_iter().for_each(|(path, bytes)| std::fs::write(path, bytes).unwrap());
     }
 
     /// Checks that `machine` is refused and changes no file. Returns the message.

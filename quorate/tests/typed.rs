@@ -1,12 +1,14 @@
 //! Typed state machines: requests, invalid bytes, and checkpoints. `upgrade.rs` has the upgrades.
 
+mod attributes;
+mod order;
+
 use quorate::{
     AnyStateMachine, BytesMut, Client, Consistency, Context, Failure, Reason, Replica, Slot, Typed,
     TypedClient, TypedContext, TypedStateMachine,
 };
 use quorate_rig::loopback_addresses;
 use serde::{Deserialize, Serialize};
-use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -143,36 +145,6 @@ fn old_backup_keeps_its_version() {
 }
 
 #[test]
-fn checkpoint_that_would_not_decode_fails() {
-    #[derive(Clone, Serialize, Deserialize)]
-    #[serde(untagged)]
-    enum Untagged {
-        Number(u64),
-    }
-    impl TypedStateMachine for Untagged {
-        type Command = ();
-        type Reply = ();
-        type Query = ();
-        type Answer = ();
-        fn apply(&mut self, _: &TypedContext<Self>, (): ()) {}
-        fn query(&self, _: &TypedContext<Self>, (): ()) {}
-    }
-
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let replica = Replica::builder(1)
-        .members(loopback_addresses(1))
-        .directory(directory.path())
-        .segment_bytes(16 << 20)
-        .start(Typed::new(Untagged::Number(1)))
-        .inspect(crate::init)
-        .unwrap();
-    let client = TypedClient::<Untagged>::from(replica.handle());
-    client.execute(&()).wait().unwrap();
-    let failure = replica.handle().checkpoint().wait().unwrap_err();
-    assert!(matches!(failure, Failure::Rejected(Reason::CheckpointFailed(_))), "{failure}");
-}
-
-#[test]
 fn commands_and_checkpoints_have_the_recorded_format() {
     let command = Typed::<Sum<3>>::encode_command(&Command::Add(5)).unwrap();
     let encodings = [command.to_vec(), image(&Typed::new(Sum::<3>(7)), 2)];
@@ -184,38 +156,4 @@ fn a_command_is_described_by_its_variant_and_never_by_its_contents() {
     let describe = Typed::new(Sum::<1>(0)).default_describer().unwrap();
     assert_eq!(describe(&Typed::<Sum<1>>::encode_command(&Command::Add(1234)).unwrap()), "Add");
     assert_eq!(describe(b"Hunter2"), "");
-}
-
-/// A state that every replica serializes in another order.
-#[derive(Clone, Serialize, Deserialize)]
-struct Groups(HashMap<u32, HashSet<u32>>);
-
-impl TypedStateMachine for Groups {
-    type Command = ();
-    type Reply = ();
-    type Query = ();
-    type Answer = ();
-
-    fn apply(&mut self, _: &TypedContext<Self>, (): ()) {}
-
-    fn query(&self, _: &TypedContext<Self>, (): ()) {}
-}
-
-/// Replica 3 has one more element. It is only outvoted if the other two agree (rule D4).
-#[test]
-fn hashed_states_are_compared_by_default() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let addresses = loopback_addresses(3);
-    let replicas = [1, 2, 3].map(|node| {
-        let members = |group| (0..group + u32::from(node == 3 && group == 7)).collect();
-        let groups = Groups((0..30).map(|group| (group, members(group))).collect());
-        let builder = Replica::builder(node).members(&addresses).segment_bytes(64 << 10);
-        let builder = builder.directory(directory.path().join(node.to_string()));
-        builder.start(Typed::new(groups)).inspect(crate::init).unwrap()
-    });
-    replicas.iter().for_each(|replica| replica.ready().wait().unwrap());
-    replicas[0].handle().checkpoint().wait().unwrap();
-    quorate_rig::until("only replica 3 has diverged", || {
-        replicas.each_ref().map(|replica| replica.status().diverged) == [false, false, true]
-    });
 }

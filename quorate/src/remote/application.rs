@@ -48,7 +48,7 @@ impl ApplicationCheck {
         let (identify, found) = application.zip(self.found.as_ref())?;
         let known = self.verdicts.iter().position(|it| std::ptr::fn_addr_eq(it.0, identify));
         let index = known.unwrap_or_else(|| {
-            let mismatch = identify().check_peer("this client", found, "the cluster").err();
+            let mismatch = identify().check_cluster(found).err();
             self.verdicts.push((identify, mismatch.map(|it| Reason::Remote(it.to_string()))));
             self.verdicts.len() - 1
         });

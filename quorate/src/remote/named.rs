@@ -253,6 +253,11 @@ impl NamedSessions {
         }
     }
 
+    /// Fails the commands for whose terms `refusal` returns a reason, which ends their sessions.
+    pub(super) fn refuse_commands(&mut self, mut refusal: impl FnMut(&Terms) -> Option<Reason>) {
+        self.sessions.values_mut().for_each(|session| session.pipeline.refuse(&mut refusal));
+    }
+
     /// Ends all sessions, because their cluster has been replaced. Nothing may be in flight.
     pub(super) fn on_new_cluster(&mut self, now: Nanos) {
         for session in self.sessions.values_mut().filter(|session| session.opener.is_none()) {

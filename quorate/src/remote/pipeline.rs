@@ -1,7 +1,7 @@
 //! [`Pipeline`] numbers the commands of one session, sends them in groups, retries them and decides
 //! their outcomes. It does no I/O and reads no clock.
 
-use super::batch::{BATCH_REQUESTS_MAX, Batch, count_of, length_of};
+use super::batch::{BATCH_REQUESTS_MAX, Batch, Terms, count_of, length_of};
 use super::wire::{ClientMessage, Outcome};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::batch::{GroupHeader, SessionCommand, deadline_ms};
@@ -465,8 +465,9 @@ impl Pipeline {
         }
     }
 
-    /// Rejects each batch that was never sent, and for which `refusal` returns a reason.
-    pub(super) fn reject_new(&mut self, mut refusal: impl FnMut(&Batch) -> Option<Reason>) {
-        self.fail_where(|_, it| refusal(&it.batch).filter(|_| it.first.is_none()));
+    /// Fails each batch for whose terms `refusal` returns a reason. That includes those that were
+    /// sent to an earlier release, since the current one would misread a retry.
+    pub(super) fn refuse(&mut self, mut refusal: impl FnMut(&Terms) -> Option<Reason>) {
+        self.fail_where(|_, it| refusal(&it.batch.terms));
     }
 }

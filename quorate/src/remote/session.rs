@@ -127,6 +127,13 @@ impl Session {
         pending
     }
 
+    /// See [`Client::for_application`].
+    #[cfg(feature = "typed")]
+    pub(crate) fn for_application(mut self, application: super::application::Identify) -> Self {
+        self.client.terms.application = Some(application);
+        self
+    }
+
     /// Resolves when [`Session::propose`] would not block.
     #[must_use]
     pub fn room(&self) -> Pending<()> {

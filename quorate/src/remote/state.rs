@@ -8,7 +8,7 @@
 use super::application::ApplicationCheck;
 use super::client::Client;
 use super::feeds::Feeds;
-use super::named::NamedSessions;
+use super::named::{NamedRequest, NamedSessions};
 use super::options::{ClientOptions, nanos};
 use super::pipeline::Output;
 use super::queries::Queries;
@@ -167,8 +167,10 @@ impl ClientState {
             Request::Batch(lane, mut batch) => {
                 batch.deadline = now + batch.terms.timeout;
                 match (lane, self.application.refusal(batch.terms.application)) {
-                    // The application was checked when the session was opened.
-                    (Lane::Session(key), _) => self.named.submit(key, batch),
+                    (Lane::Session(key), None) => self.named.submit(key, batch),
+                    (Lane::Session(key), Some(reason)) => {
+                        self.named.on_request(key, NamedRequest::Fail(batch, reason), now);
+                    }
                     (_, Some(reason)) => batch.reject(reason),
                     (Lane::Commands, None) => self.unnamed.pipeline.submit(batch),
                     (Lane::Queries(consistency), None) => self.queries.submit(consistency, batch),
@@ -324,7 +326,8 @@ impl ClientState {
         self.application.accept(found);
 
         let check = &mut self.application;
-        self.unnamed.pipeline.reject_new(|batch| check.refusal(batch.terms.application));
+        self.unnamed.pipeline.refuse(|terms| check.refusal(terms.application));
+        self.named.refuse_commands(|terms| check.refusal(terms.application));
         self.named.refuse_new(|terms| check.refusal(terms.application));
         self.queries.reject_new(|terms| check.refusal(terms.application));
         self.feeds.end_where(|application| check.refusal(application));

@@ -46,7 +46,7 @@ use quorate_transport::WireVersions;
 use std::net::IpAddr;
 
 /// The versions of the client protocol that this release speaks.
-pub(crate) const VERSIONS: WireVersions = WireVersions { oldest: 3, newest: 3 };
+pub(crate) const VERSIONS: WireVersions = WireVersions { oldest: 4, newest: 4 };
 /// Maximum size of a frame from a replica: a full budget of replies, plus one more reply of the
 /// maximum size.
 pub(crate) const FRAME_BYTES_MAX: usize = 81 << 20;

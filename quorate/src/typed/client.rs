@@ -1,12 +1,9 @@
 //! [`TypedClient`], which sends typed requests, and their pending replies.
 
-use super::{Typed, TypedFeed, TypedStateMachine, decode_reply};
-use crate::{
-    Bytes, Consistency, Failure, Handle, Pending, PendingWithSlot, Position, Reason, Slot,
-};
+use super::{COMMAND, TypedFeed, TypedStateMachine, decode_reply, with_request};
+use crate::{Consistency, Failure, Handle, Pending, PendingWithSlot, Position, Reason, Slot};
 use serde::de::DeserializeOwned;
 use std::fmt::{self, Debug};
-use std::io;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -24,7 +21,11 @@ pub struct TypedClient<M> {
 enum Requests {
     Local(Handle),
     #[cfg(feature = "client")]
-    Remote(crate::Client),
+    /// Clones of one client, which check the types of commands and of queries.
+    Remote {
+        commands: crate::Client,
+        queries: crate::Client,
+    },
 }
 
 impl<M: TypedStateMachine> TypedClient<M> {
@@ -34,7 +35,10 @@ impl<M: TypedStateMachine> TypedClient<M> {
         let requests = match &self.requests {
             Requests::Local(handle) => Requests::Local(handle.with_timeout(timeout)),
             #[cfg(feature = "client")]
-            Requests::Remote(client) => Requests::Remote(client.with_timeout(timeout)),
+            Requests::Remote { commands, queries } => Requests::Remote {
+                commands: commands.with_timeout(timeout),
+                queries: queries.with_timeout(timeout),
+            },
         };
         Self { requests, machine: PhantomData }
     }
@@ -43,21 +47,21 @@ impl<M: TypedStateMachine> TypedClient<M> {
     /// committed and applied.
     #[must_use]
     pub fn execute(&self, command: &M::Command) -> TypedPending<M::Reply> {
-        TypedPending::new(Typed::<M>::encode_command(command), |bytes| match &self.requests {
+        TypedPending::new(with_request(&[COMMAND], command, |bytes| match &self.requests {
             Requests::Local(handle) => handle.propose(bytes),
             #[cfg(feature = "client")]
-            Requests::Remote(client) => client.propose(bytes),
-        })
+            Requests::Remote { commands, .. } => commands.propose(bytes),
+        }))
     }
 
     /// Runs a read-only query with the given consistency.
     #[must_use]
     pub fn query(&self, query: &M::Query, consistency: Consistency) -> TypedPending<M::Answer> {
-        TypedPending::new(Typed::<M>::encode_query(query), |bytes| match &self.requests {
+        TypedPending::new(with_request(&[], query, |bytes| match &self.requests {
             Requests::Local(handle) => handle.query(bytes, consistency),
             #[cfg(feature = "client")]
-            Requests::Remote(client) => client.query(bytes, consistency),
-        })
+            Requests::Remote { queries, .. } => queries.query(bytes, consistency),
+        }))
     }
 
     /// Subscribes to the events of `topic` that follow the position `after`. `E` is the type that
@@ -67,7 +71,7 @@ impl<M: TypedStateMachine> TypedClient<M> {
         TypedFeed::from(match &self.requests {
             Requests::Local(handle) => handle.subscribe_to(topic, after),
             #[cfg(feature = "client")]
-            Requests::Remote(client) => client.subscribe_to(topic, after),
+            Requests::Remote { commands, .. } => commands.subscribe_to(topic, after),
         })
     }
 
@@ -82,7 +86,7 @@ impl<M: TypedStateMachine> TypedClient<M> {
     ) -> crate::session::Opening<super::TypedSession<M>> {
         let client = match &self.requests {
             Requests::Local(handle) => crate::Client::local(handle),
-            Requests::Remote(client) => Ok(client.clone()),
+            Requests::Remote { commands, .. } => Ok(commands.clone()),
         };
         match client {
             Ok(client) => client.open_session(name, ttl).convert(),
@@ -102,8 +106,9 @@ impl<M> From<Handle> for TypedClient<M> {
 #[cfg(feature = "client")]
 impl<M: TypedStateMachine> From<crate::Client> for TypedClient<M> {
     fn from(client: crate::Client) -> Self {
-        let client = client.for_application(super::identity::of_client::<M>);
-        Self { requests: Requests::Remote(client), machine: PhantomData }
+        let commands = client.clone().for_application(super::identity::for_commands::<M>);
+        let queries = client.for_application(super::identity::for_queries::<M>);
+        Self { requests: Requests::Remote { commands, queries }, machine: PhantomData }
     }
 }
 
@@ -128,9 +133,9 @@ pub struct TypedPending<T> {
 }
 
 impl<T: DeserializeOwned> TypedPending<T> {
-    fn new(request: io::Result<Bytes>, send: impl FnOnce(&[u8]) -> Pending) -> Self {
-        let rejected = |_| Pending::known(Err(Failure::Rejected(Reason::Undecodable)));
-        Self::of(request.map_or_else(rejected, |bytes| send(&bytes)))
+    fn new(sent: Result<Pending, String>) -> Self {
+        let rejected = |text| Pending::known(Err(Failure::Rejected(Reason::WrongType(text))));
+        Self::of(sent.unwrap_or_else(rejected))
     }
 
     pub(super) fn of(pending: Pending) -> Self {
@@ -147,8 +152,8 @@ impl<T: DeserializeOwned> TypedPending<T> {
     ///
     /// # Errors
     /// Returns a [`Failure`], which tells you whether the request may have taken effect.
-    /// [`Reason::Undecodable`] means that the replicas rejected the request, or that the reply has
-    /// a different type.
+    /// [`Reason::Undecodable`] means that the replicas rejected the request, and
+    /// [`Reason::WrongType`] that the request or its reply would not have arrived as it was.
     ///
     /// # Panics
     /// Panics if called inside an async runtime. Await the future there instead.

@@ -1,6 +1,6 @@
 //! [`TypedFeed`], which decodes the events of a topic.
 
-use super::decode_all;
+use super::message::Reader;
 use crate::events::{Event, Feed};
 use crate::{Failure, Position, Reason};
 use serde::de::DeserializeOwned;
@@ -21,19 +21,20 @@ pub struct TypedEvent<E> {
 
 /// A [`Feed`] of events of the type `E`. Its methods work and fail like those of a `Feed`.
 ///
-/// They also fail with [`Reason::Undecodable`] if an event is not an `E`, for example because it is
+/// They also fail with [`Reason::WrongType`] if an event is not an `E`, for example because it is
 /// from a newer release. The feed then stays before that event.
 #[derive(Debug)]
 pub struct TypedFeed<E> {
     feed: Feed,
-    /// The position before the event that could not be decoded.
-    stuck_at: Option<Position>,
+    reader: Option<Reader>,
+    /// The position before the event that could not be decoded, and the reason.
+    stuck: Option<(Position, String)>,
     event: PhantomData<fn() -> E>,
 }
 
 impl<E> From<Feed> for TypedFeed<E> {
     fn from(feed: Feed) -> Self {
-        Self { feed, stuck_at: None, event: PhantomData }
+        Self { feed, reader: None, stuck: None, event: PhantomData }
     }
 }
 
@@ -41,7 +42,7 @@ impl<E: DeserializeOwned> TypedFeed<E> {
     /// See [`Feed::position`].
     #[must_use]
     pub fn position(&self) -> Position {
-        self.stuck_at.unwrap_or(self.feed.position())
+        self.stuck.as_ref().map_or(self.feed.position(), |(before, _)| *before)
     }
 
     /// See [`Feed::next`].
@@ -78,14 +79,24 @@ impl<E: DeserializeOwned> TypedFeed<E> {
         &mut self,
         next: impl FnOnce(&mut Feed) -> Result<Option<Event>, Failure>,
     ) -> Result<Option<TypedEvent<E>>, Failure> {
-        if self.stuck_at.is_none() {
-            let before = self.feed.position();
-            let Some(event) = next(&mut self.feed)? else { return Ok(None) };
-            if let Ok(payload) = decode_all(&event.payload) {
-                return Ok(Some(TypedEvent { position: event.position, payload }));
-            }
-            self.stuck_at = Some(before);
+        if let Some((_, text)) = &self.stuck {
+            return Err(Failure::Rejected(Reason::WrongType(text.clone())));
         }
-        Err(Failure::Rejected(Reason::Undecodable))
+        let before = self.feed.position();
+        let Some(Event { position, payload, .. }) = next(&mut self.feed)? else { return Ok(None) };
+        let reader = self.reader.get_or_insert_with(Reader::new::<E>);
+        match reader.read_event(&payload, self.feed.outline()) {
+            Ok(payload) => Ok(Some(TypedEvent { position, payload })),
+            Err(cause) => {
+                let text = format!(
+                    "cannot read the event at {position} as `{}`: {cause}. Subscribe with the type \
+                     that it was emitted as, or after that position. A field or variant that was \
+                     renamed needs `#[serde(alias)]`",
+                    std::any::type_name::<E>()
+                );
+                self.stuck = Some((before, text.clone()));
+                Err(Failure::Rejected(Reason::WrongType(text)))
+            }
+        }
     }
 }

@@ -1,58 +1,66 @@
-//! Describes a typed state machine, so that incompatible types are refused (rule V8).
+//! Describes a typed state machine, so that unusable and incompatible types are refused (rule V8).
 
-use super::{TypedStateMachine, shape};
-use quorate_replica::{ApplicationIdentity, MachineKind, Schema, Shape, guard};
+use super::{TypedStateMachine, checkpoint, message};
+use quorate_replica::{ApplicationIdentity, MachineKind, Schema, Shape};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::cell::RefCell;
+use std::any::type_name;
 
 /// We describe the states of at most this many of a release's newest versions.
 const VERSIONS_MAX: usize = 64;
 
-thread_local! {
-    /// Collects the types that `from_checkpoint` decodes. Its signature doesn't show them, because
-    /// it may decode the previous release's type and convert that.
-    static DECODED: RefCell<Option<Vec<Shape>>> = const { RefCell::new(None) };
-}
-
-/// Called by [`super::decode`].
-pub(super) fn on_decode<T: DeserializeOwned>() {
-    // A `Deserialize` implementation may itself call `decode`.
-    if let Some(mut shapes) = DECODED.take() {
-        shapes.push(shape::of::<T>());
-        DECODED.set(Some(shapes));
+/// The identity of a replica of `M`.
+pub(super) fn of<M: TypedStateMachine>(state: &M) -> ApplicationIdentity {
+    let mut schema = of_messages::<M>();
+    for version in M::VERSIONS.rev().take(VERSIONS_MAX) {
+        let (shapes, faults): (_, Vec<_>) =
+            checkpoint::stored_types(state, version).into_iter().unzip();
+        schema.states.push((version, shapes));
+        schema.fault = schema.fault.or(faults.into_iter().flatten().next());
     }
+    with_schema::<M>(schema)
 }
 
-/// The identity of a client of `M`, which has no state, and needs only the commands.
+/// The identity of a client that sends commands. Its types for queries don't matter.
 #[cfg(feature = "client")]
-pub(super) fn of_client<M: TypedStateMachine>() -> ApplicationIdentity {
-    of::<M>(None)
+pub(super) fn for_commands<M: TypedStateMachine>() -> ApplicationIdentity {
+    with_schema::<M>(Schema { query: None, answer: None, ..of_messages::<M>() })
 }
 
-pub(super) fn of<M: TypedStateMachine>(state: Option<&M>) -> ApplicationIdentity {
-    let type_name = std::any::type_name::<M>();
-    let newest = *M::VERSIONS.end();
-    let mut identity =
-        ApplicationIdentity::new(MachineKind::Typed, M::APPLICATION_NAME, type_name, newest);
+/// The identity of a client that sends queries.
+#[cfg(feature = "client")]
+pub(super) fn for_queries<M: TypedStateMachine>() -> ApplicationIdentity {
+    with_schema::<M>(Schema { reply: None, ..of_messages::<M>() })
+}
 
-    let versions = M::VERSIONS.rev().take(VERSIONS_MAX);
-    let states = versions.filter_map(|version| Some((version, stored_types(state?, version))));
-    let command = shape::inspected(Some(M::version_of));
-    identity.schema = Some(Schema { command, states: states.collect() });
+fn with_schema<M: TypedStateMachine>(schema: Schema) -> ApplicationIdentity {
+    let (name, newest) = (M::APPLICATION_NAME, *M::VERSIONS.end());
+    let mut identity = ApplicationIdentity::new(MachineKind::Typed, name, type_name::<M>(), newest);
+    identity.schema = Some(schema);
     identity
 }
 
-/// Round-trips `state` to find the types in a checkpoint of `version`. There are none if the
-/// application uses a format of its own.
-fn stored_types<M: TypedStateMachine>(state: &M, version: u32) -> Vec<Shape> {
-    let _ = guard(|| {
-        let image = state.clone().to_checkpoint(version)?;
-        DECODED.set(Some(Vec::new()));
-        M::from_checkpoint(&image, version).map(drop)
-    });
-    let shapes = DECODED.take().unwrap_or_default();
+fn of_messages<M: TypedStateMachine>() -> Schema {
+    let mut fault = None;
+    Schema {
+        command: inspect("command", Some(M::version_of), &mut fault),
+        reply: Some(inspect::<M::Reply>("reply", None, &mut fault)),
+        query: Some(inspect::<M::Query>("query", None, &mut fault)),
+        answer: Some(inspect::<M::Answer>("answer", None, &mut fault)),
+        states: Vec::new(),
+        fault,
+    }
+}
 
-    // We can only encode the state's own type, and so learn more about it.
-    let own = shape::of::<M>();
-    shapes.into_iter().map(|it| if it == own { shape::inspected::<M>(None) } else { it }).collect()
+/// Returns the shape of `T`, and notes the first fault of any type.
+fn inspect<T: Serialize + DeserializeOwned>(
+    role: &str,
+    version_of: Option<fn(&T) -> u32>,
+    first_fault: &mut Option<String>,
+) -> Shape {
+    let (shape, fault) = message::inspect(version_of);
+    if let Some(fault) = fault {
+        first_fault.get_or_insert(format!("the {role} type `{}`: {fault}", type_name::<T>()));
+    }
+    shape
 }

@@ -11,16 +11,23 @@
 //! A format with field names, such as CBOR, would not help. An old binary would silently ignore
 //! unknown fields and diverge.
 
+mod checkpoint;
 mod client;
-mod digest;
+mod encoder;
 mod feed;
 mod identity;
 mod limits;
+mod message;
+mod order;
+mod outline;
 mod probe;
 #[cfg(feature = "client")]
 mod session;
 mod shape;
+#[cfg(test)]
+mod tests;
 
+pub use checkpoint::{decode, encode};
 pub use client::{TypedClient, TypedPending, TypedPendingWithSlot};
 pub use feed::{TypedEvent, TypedFeed};
 #[cfg(feature = "client")]
@@ -32,14 +39,16 @@ use crate::{
     StateMachine,
 };
 use bytes::{Buf, BufMut};
-use postcard::ser_flavors::Flavor;
+use encoder::Encoder;
+use message::Reader;
 use quorate_replica::{
     ApplicationIdentity, UNVERSIONED_ACTIVATION, UnsupportedVersion, guard, no_view,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::any::type_name;
 use std::fmt::{self, Debug};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::marker::PhantomData;
 use std::ops::RangeInclusive;
 
@@ -50,6 +59,9 @@ const COMMAND: u8 = 0;
 const EXECUTED: u8 = 0;
 /// The entire reply to a request that cannot be decoded or is not active yet.
 const REFUSED: u8 = 1;
+/// The first byte of the reply to a request whose result cannot be encoded. For a query, the reason
+/// follows. For a command it doesn't, since replicas compare those replies across releases.
+const UNENCODABLE: u8 = 2;
 
 /// A state machine whose state, commands and queries are serde types. Wrap it in [`Typed`] to run
 /// it on a replica, and send it requests with a [`TypedClient`].
@@ -58,8 +70,26 @@ const REFUSED: u8 = 1;
 ///
 /// Every replica applies the same commands in the same order, and must end up in the same state.
 /// Don't read the clock (use [`Context::time_ms`] instead), generate random numbers, or iterate in
-/// hash order. The `quorate-test` crate checks all of this for you. It also requires equal states
-/// to serialize to equal bytes, so prefer `BTreeMap` to `HashMap`.
+/// hash order. The `quorate-test` crate checks all of this for you. A `HashMap` or `HashSet` may be
+/// part of any type, because it is encoded in sorted order.
+///
+/// # Serde
+///
+/// Values are encoded by position, in the format of [postcard](https://postcard.jamesmunns.com).
+/// What cannot work that way is refused, with its name and a remedy: when the replica starts if
+/// the type shows it, and otherwise with [`Reason::WrongType`] when a value does.
+///
+/// | refused | write instead |
+/// | --- | --- |
+/// | `skip_serializing_if`, `flatten`, `tag`, `content`, `untagged` | no attribute |
+/// | `skip_serializing` or `skip_deserializing` on a field | `skip` |
+/// | `skip` or `skip_deserializing` on a variant before others | that variant last |
+/// | `serialize_with`, `into` and the like, if only one side changes the encoding | both sides |
+/// | `serde_json::Value`, and other types that call `deserialize_any` | a `String` |
+/// | `rust_decimal::Decimal` by default | that crate's feature `serde-str` |
+///
+/// If JSON needs such an attribute, give JSON a type of its own. All other attributes work, but
+/// `default` doesn't let you add a field, because no field is ever missing.
 ///
 /// # Limits
 ///
@@ -88,14 +118,14 @@ const REFUSED: u8 = 1;
 /// `rpds::RedBlackTreeMapSync`, which clone in constant time at the price of slower insertions.
 ///
 /// Writing or restoring a checkpoint needs enough memory for both the state and its encoded form.
-/// The replica test-decodes every new checkpoint, and the checkpoint fails if it cannot be read
-/// back. This happens with untagged and internally tagged enums, which postcard doesn't support.
+/// A checkpoint fails unless it restores the same state. If any part of the state has a
+/// `Deserialize` that is neither derived nor serde's own, or you override `from_checkpoint`, the
+/// replica has to decode each checkpoint to find that out.
 ///
 /// # Rolling upgrades
 ///
-/// Values are encoded by position, with [postcard](https://postcard.jamesmunns.com). A replica
-/// therefore records the types of the command and the state, and refuses to start with types that
-/// would misread its data.
+/// A replica records its types, and refuses to start with types that would misread its data. A
+/// client with other types than the cluster's gets an error that names the difference.
 ///
 /// To add a command, add a variant at the end of its enum, raise the end of
 /// [`VERSIONS`](Self::VERSIONS), and return that version from [`version_of`](Self::version_of).
@@ -122,9 +152,9 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// Whether replicas compare their entire states at checkpoints to detect divergence. A replica
     /// whose state differs stops serving.
     ///
-    /// The comparison covers what [`to_checkpoint`](Self::to_checkpoint) writes, and ignores the
-    /// order of the elements in maps, sets and lists. Turn it off only if checkpoints contain
-    /// something else that may differ between healthy replicas.
+    /// The comparison covers what [`to_checkpoint`](Self::to_checkpoint) writes. Turn it off only
+    /// if checkpoints contain something that may differ between healthy replicas, or that changes
+    /// when it is restored.
     const COMPARES_STATES: bool = true;
 
     /// Applies a committed command.
@@ -158,7 +188,7 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// # Errors
     /// Fails if the bytes cannot be decoded.
     fn from_checkpoint(image: &[u8], _version: u32) -> io::Result<Self> {
-        decode(image)
+        checkpoint::decode_unconverted(image)
     }
 
     /// See [`StateMachine::next_deadline_ms`].
@@ -222,21 +252,14 @@ pub struct TypedContext<M>(Context, PhantomData<fn() -> M>);
 
 impl<M> TypedContext<M> {
     /// Encodes `event`, and sends it to the subscribers of `topic`. All events of a topic should
-    /// have one type, which you pass to [`TypedClient::subscribe_to`].
+    /// have one type, which you pass to [`TypedClient::subscribe_to`]. A subscriber gets
+    /// [`Reason::WrongType`] if its type would misread the event, or if the event has a serde
+    /// attribute that [cannot work](TypedStateMachine#serde).
     ///
     /// # Panics
-    /// Same as [`Context::emit`], and if the type uses a serde feature that postcard doesn't
-    /// support.
+    /// Same as [`Context::emit`].
     pub fn emit<E: Serialize + ?Sized>(&self, topic: &str, event: &E) {
-        // Most events fit here, and then need no allocation.
-        match postcard::to_slice(event, &mut [0; 256]) {
-            Ok(payload) => self.0.emit(topic, payload),
-            Err(_) => {
-                let mut payload = BytesMut::new();
-                put_value(&event, &mut payload).expect("the event can be encoded");
-                self.0.emit(topic, &payload);
-            }
-        }
+        message::emit(&self.0, topic, event);
     }
 }
 
@@ -260,68 +283,30 @@ impl<M> Debug for TypedContext<M> {
     }
 }
 
-/// Decodes all of `bytes`, for [`TypedStateMachine::from_checkpoint`]. A state may be nested more
-/// deeply than a command, so this has no depth limit: never use it for untrusted input. Deep
-/// nesting can overflow the stack: see [Limits](TypedStateMachine#limits).
-///
-/// # Errors
-/// Fails if `bytes` is not exactly one valid encoding of a `T`.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    identity::on_decode::<T>();
-    decode_all(bytes)
-}
-
 fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(invalid(format!(
-            "{} bytes are left over after decoding, so the data was probably written with a \
-             different type; check that the writer and the reader use the same type definition",
-            rest.len()
-        ))),
-        Err(error) => {
-            let name = std::any::type_name::<T>();
-            Err(invalid(format!("cannot decode the data as `{name}`: {error}")))
-        }
-    }
+    let cause = match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) => return Ok(value),
+        Ok((_, rest)) => format!("{} bytes are left over", rest.len()),
+        Err(error) => error.to_string(),
+    };
+    let text = format!("the data was not written as a `{}` ({cause})", type_name::<T>());
+    Err(io::Error::new(io::ErrorKind::InvalidData, text))
 }
 
-/// Encodes a value, for [`TypedStateMachine::to_checkpoint`].
-///
-/// # Errors
-/// Fails if the type uses a serde feature that postcard doesn't support, such as
-/// `#[serde(flatten)]`.
-pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    let mut bytes = BytesMut::new();
-    put_value(value, &mut bytes)?;
-    digest::on_encoded(value, &bytes);
-    Ok(bytes.into())
+/// Encodes a command or a query after `prefix`, and passes the bytes to `send`.
+fn with_request<T: Serialize + DeserializeOwned + 'static, R>(
+    prefix: &[u8],
+    request: &T,
+    send: impl FnOnce(&[u8]) -> R,
+) -> Result<R, String> {
+    Encoder::with(|encoder| {
+        encoder.bytes.extend_from_slice(prefix);
+        Reader::of::<T>().put(request, encoder).map(|()| send(&encoder.bytes))
+    })
 }
 
-fn put_value<T: Serialize>(value: &T, out: &mut BytesMut) -> io::Result<()> {
-    let written = postcard::serialize_with_flavor(value, Output(out));
-    written.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))
-}
-
-struct Output<'a>(&'a mut BytesMut);
-
-impl Flavor for Output<'_> {
-    type Output = ();
-
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.put_u8(byte);
-        Ok(())
-    }
-
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.put_slice(bytes);
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
+fn invalid_input(text: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, text)
 }
 
 /// Runs a [`TypedStateMachine`] in a replica.
@@ -335,13 +320,16 @@ struct Adapter<M> {
     version_min: u32,
     /// Whether the log is still in that format, so that a command can raise `version_min`.
     is_unversioned: bool,
+    reply: &'static Reader,
+    answer: &'static Reader,
 }
 
 impl<M: TypedStateMachine> Typed<M> {
     /// Wraps the initial state, which must be the same on every replica.
     #[must_use]
     pub fn new(machine: M) -> Self {
-        Self(Adapter { machine, version_min: 1, is_unversioned: false })
+        let (reply, answer) = (Reader::of::<M::Reply>(), Reader::of::<M::Answer>());
+        Self(Adapter { machine, version_min: 1, is_unversioned: false, reply, answer })
     }
 
     /// Returns the current state, for example to inspect it after [`crate::backup::load`] or a
@@ -354,22 +342,17 @@ impl<M: TypedStateMachine> Typed<M> {
     /// Encodes a command for [`crate::Handle::propose`].
     ///
     /// # Errors
-    /// Fails if the type uses a serde feature that postcard doesn't support.
+    /// Fails if it [would not arrive](TypedStateMachine#serde) as it is.
     pub fn encode_command(command: &M::Command) -> io::Result<Bytes> {
-        let mut bytes = BytesMut::new();
-        bytes.put_u8(COMMAND);
-        put_value(command, &mut bytes)?;
-        Ok(bytes.freeze())
+        with_request(&[COMMAND], command, Bytes::copy_from_slice).map_err(invalid_input)
     }
 
     /// Encodes a query for [`crate::Handle::query`].
     ///
     /// # Errors
-    /// Fails if the type uses a serde feature that postcard doesn't support.
+    /// Fails if it [would not arrive](TypedStateMachine#serde) as it is.
     pub fn encode_query(query: &M::Query) -> io::Result<Bytes> {
-        let mut bytes = BytesMut::new();
-        put_value(query, &mut bytes)?;
-        Ok(bytes.freeze())
+        with_request(&[], query, Bytes::copy_from_slice).map_err(invalid_input)
     }
 
     /// Decodes a command that [`Typed::encode_command`] produced. Returns `None` if the bytes are
@@ -383,8 +366,8 @@ impl<M: TypedStateMachine> Typed<M> {
     /// Decodes the reply to a command that was encoded with [`Typed::encode_command`].
     ///
     /// # Errors
-    /// Fails with [`Reason::Undecodable`] if the replicas rejected the command, or if the reply has
-    /// a different type.
+    /// Fails with [`Reason::Undecodable`] if the replicas rejected the command, and with
+    /// [`Reason::WrongType`] if the reply has a different type.
     pub fn decode_reply(bytes: &[u8]) -> Result<M::Reply, Failure> {
         decode_reply(bytes)
     }
@@ -403,7 +386,7 @@ impl<M: TypedStateMachine> Adapter<M> {
         match activation.map(decode_all::<u32>) {
             Some(Ok(version)) => {
                 self.version_min = self.version_min.max(version);
-                put_reply(&(), reply);
+                reply.put_u8(EXECUTED);
             }
             _ => {
                 reply.put_u8(REFUSED);
@@ -422,11 +405,28 @@ impl<M> Debug for Typed<M> {
     }
 }
 
-/// Writes the reply to an executed request.
-fn put_reply<T: Serialize>(value: &T, reply: &mut BytesMut) {
+/// Writes the reply to an executed request, or else [`UNENCODABLE`], and then returns why.
+fn put_reply<T>(reader: &Reader, value: &T, reply: &mut BytesMut) -> Result<(), String>
+where
+    T: Serialize + DeserializeOwned,
+{
+    Encoder::with(|encoder| {
+        let panicked = |_| Err(message::cannot_encode::<T>("its `Serialize` has panicked"));
+        let result = guard(|| reader.put(value, encoder)).unwrap_or_else(panicked);
+        reply.put_u8(if result.is_ok() { EXECUTED } else { UNENCODABLE });
+        result.map(|()| reply.extend_from_slice(&encoder.bytes))
+    })
+}
+
+/// Writes a reply as it was written before protocol version 5, which a replay has to reproduce.
+#[cold]
+fn put_plain_reply(value: &impl Serialize, reply: &mut BytesMut) {
     reply.put_u8(EXECUTED);
-    // The client reports an incomplete reply as undecodable.
-    let _ = guard(|| put_value(value, reply));
+    Encoder::with(|encoder| {
+        // The client cannot decode an incomplete reply, and reports that.
+        let _ = guard(|| encoder.put_plain(value));
+        reply.extend_from_slice(&encoder.bytes);
+    });
 }
 
 /// The leading type or variant name in the `Debug` output of `value`, if there is one.
@@ -459,7 +459,7 @@ impl<M: TypedStateMachine> AnyStateMachine for Typed<M> {
     }
 
     fn identity(&self) -> ApplicationIdentity {
-        identity::of(Some(self.state()))
+        identity::of(self.state())
     }
 
     fn can_decode(&self, command: &[u8]) -> bool {
@@ -483,15 +483,23 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
         let is_active = |command: &M::Command| M::version_of(command) <= context.version;
         // Decoding runs the application's code, but cannot change the state.
         match guard(|| Typed::<M>::decode_command(command).filter(is_active)).ok().flatten() {
-            Some(command) => put_reply(&self.machine.apply(&context, command), reply),
+            Some(command) => {
+                let value = self.machine.apply(&context, command);
+                if !context.is_canonical() {
+                    put_plain_reply(&value, reply);
+                } else if let Err(cause) = put_reply(self.reply, &value, reply) {
+                    tracing::error!(?cause, "a command was applied, but its reply is lost");
+                }
+            }
             None => self.apply_foreign(&context, command, reply),
         }
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        match limits::decode(query) {
-            Some(query) => put_reply(&self.machine.query(&self.context(context), query), reply),
-            None => reply.put_u8(REFUSED),
+        let Some(query) = limits::decode(query) else { return reply.put_u8(REFUSED) };
+        let value = self.machine.query(&self.context(context), query);
+        if let Err(cause) = put_reply(self.answer, &value, reply) {
+            reply.put_slice(cause.as_bytes());
         }
     }
 
@@ -500,8 +508,8 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
         let version = version.max(self.version_min);
         Some(CheckpointView::with_digest(
             machine,
-            move |machine, out| write_checkpoint(machine, version, out),
-            move |machine| digest::of_state(machine, version),
+            move |machine, out| checkpoint::write(machine, version, out),
+            move |machine| checkpoint::digest(machine, version),
         ))
     }
 
@@ -513,7 +521,7 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
         let active = rest.try_get_u32_le()?;
         // The replica has checked its own version, which data from log format 4 does not have.
         UnsupportedVersion::check(format, M::VERSIONS.into())?;
-        self.machine = M::from_checkpoint(rest, format)?;
+        self.machine = checkpoint::restore(rest, format)?;
         self.version_min = active;
         Ok(())
     }
@@ -565,37 +573,24 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
     }
 }
 
-/// Writes a checkpoint: the version of its format (u32), the active version (u32), and the state.
-/// The two versions only differ in data from log format 4.
-///
-/// # Errors
-/// Fails if the state cannot be encoded and decoded again. We check both because the log must never
-/// be trimmed up to a checkpoint that no replica can restore.
-fn write_checkpoint<M: TypedStateMachine>(
-    machine: M,
-    version: u32,
-    out: &mut dyn Write,
-) -> io::Result<()> {
-    let unsupported = |error| {
-        io::Error::other(format!(
-            "the state cannot be encoded and decoded again ({error}). Avoid untagged and \
-             internally tagged enums and `serde(flatten)`, which postcard does not support, and \
-             check that `to_checkpoint` and `from_checkpoint` use the same type for version \
-             {version}"
-        ))
-    };
-    let image = machine.to_checkpoint(version).map_err(unsupported)?;
-    M::from_checkpoint(&image, version).map_err(unsupported)?;
-    out.write_all([version.to_le_bytes(); 2].as_flattened())?;
-    out.write_all(&image)
-}
-
 fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, Failure> {
-    match reply.split_first() {
-        Some((&EXECUTED, value)) => {
-            decode_all(value).map_err(|_| Failure::Unknown(Reason::Undecodable))
-        }
-        Some((&REFUSED, [])) => Err(Failure::Rejected(Reason::Undecodable)),
-        _ => Err(Failure::Unknown(Reason::Undecodable)),
-    }
+    let name = type_name::<T>();
+    let text = match reply.split_first() {
+        Some((&EXECUTED, value)) => match decode_all(value) {
+            Ok(value) => return Ok(value),
+            Err(error) => format!(
+                "cannot read the reply: {error}. If a newer release has added a variant, upgrade \
+                 this client"
+            ),
+        },
+        Some((&REFUSED, [])) => return Err(Failure::Rejected(Reason::Undecodable)),
+        Some((&UNENCODABLE, [])) => format!(
+            "the command was applied, but the replica cannot encode its reply `{name}`. The \
+             replica's log names the cause, such as `#[serde(skip_serializing_if)]` or \
+             `#[serde(skip)]`"
+        ),
+        Some((&UNENCODABLE, cause)) => format!("the replica {}", String::from_utf8_lossy(cause)),
+        _ => format!("the reply is not a `{name}`; check that the state machine is typed"),
+    };
+    Err(Failure::Unknown(Reason::WrongType(text)))
 }

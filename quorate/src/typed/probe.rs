@@ -1,5 +1,6 @@
 //! A deserializer that leads a type along one path into itself. `shape.rs` explains why.
 
+use super::order::collection_kind;
 use serde::de::value::{Error, StrDeserializer, U32Deserializer};
 use serde::de::{
     self, DeserializeOwned, DeserializeSeed, EnumAccess, Error as _, MapAccess, SeqAccess,
@@ -7,6 +8,7 @@ use serde::de::{
 };
 use std::any::type_name;
 use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// How deeply a made-up value may nest. The first variant of an enum may contain that enum.
 const GUESS_DEPTH_MAX: usize = 24;
@@ -46,6 +48,12 @@ pub(super) struct Found {
     count: usize,
     /// The visitor's Rust type, which tells generic types apart.
     visitor: &'static str,
+    /// The Rust type of a collection, or of a value that we don't support.
+    value: &'static str,
+    /// See [`quorate_replica::ShapeNode::collection`].
+    pub(super) collection: &'static str,
+    /// Whether only serde's own or derived code reads it.
+    pub(super) is_plain: bool,
 }
 
 impl Found {
@@ -57,8 +65,70 @@ impl Found {
         Self { names, ..Self::new::<V>(kind, name, 0) }
     }
 
+    fn collection<'de, V: Visitor<'de>>(
+        kind: &'static str,
+        names: &'static [&'static str],
+    ) -> Self {
+        let value = type_name::<V::Value>();
+        Self { value, collection: collection_kind(value), ..Self::named::<V>(kind, "", names) }
+    }
+
     pub(super) fn is_enum(&self) -> bool {
         self.kind == "enum"
+    }
+
+    pub(super) fn has_names(&self) -> bool {
+        self.is_enum() || self.kind == "struct"
+    }
+
+    pub(super) fn is_identifier(&self) -> bool {
+        self.kind == "identifier"
+    }
+
+    /// Why this type cannot be read by position, as the rest of a sentence about it.
+    pub(super) fn unsupported(&self) -> Option<String> {
+        let value = self.value;
+        let cause = match self.kind {
+            "identifier" => {
+                "is read from a name, as with `#[serde(field_identifier)]` or \
+                 `#[serde(variant_identifier)]`. Remove that attribute"
+            }
+            "any" if self.visitor.contains("::TaggedContentVisitor<") => {
+                "is an enum with `#[serde(tag)]`, which needs a format that stores names. Remove \
+                 that attribute. If JSON needs it, give JSON a type of its own"
+            }
+            "any" if self.visitor.contains("::content::") => {
+                "is an enum with `#[serde(untagged)]`, which needs a format that stores types. \
+                 Remove that attribute. If JSON needs it, give JSON a type of its own"
+            }
+            "any" if value.starts_with("rust_decimal::") => {
+                "is a `rust_decimal::Decimal`, which by default needs a format that stores types. \
+                 Enable that crate's feature `serde-str`, or enable `serde-with-str` and add \
+                 `#[serde(with = \"rust_decimal::serde::str\")]`"
+            }
+            "any" => {
+                return Some(format!(
+                    "is or contains a `{value}`, which calls `deserialize_any`, and so needs a \
+                     format that stores types. Use a type with a fixed structure, or keep the \
+                     value as text in a `String`"
+                ));
+            }
+            _ => return None,
+        };
+        Some(cause.to_owned())
+    }
+
+    /// What is wrong with this type if its first part is an identifier.
+    pub(super) fn if_it_needs_names(&self) -> Option<String> {
+        let (name, attribute, instead) = match self.kind {
+            "map" => (self.value, "flatten", ", and keep the inner value as a field"),
+            "struct" => (self.name, "tag, content", ""),
+            _ => return None,
+        };
+        Some(format!(
+            "`{name}` has `#[serde({attribute})]`, which needs a format that stores names. Remove \
+             that attribute{instead}. If JSON needs it, give JSON a type of its own"
+        ))
     }
 
     pub(super) fn kind(&self) -> String {
@@ -90,7 +160,11 @@ pub(super) struct Run<'a> {
     pub(super) uses_names: bool,
     /// Whether to make up a whole value, instead of failing once the node is found.
     pub(super) completes: bool,
+    /// Whether made-up numbers are zero, and made-up strings empty.
+    pub(super) prefers_empty: bool,
     pub(super) found: Option<Found>,
+    /// Identifies the field or variant that the path's last name has selected, if that is derived.
+    pub(super) identifier: Option<u64>,
     guesses: &'a mut Guesses,
     /// The visitor that got the last guess, and how many guesses there are for it.
     last_guess: Option<(&'static str, usize)>,
@@ -98,11 +172,12 @@ pub(super) struct Run<'a> {
 
 impl<'a> Run<'a> {
     pub(super) fn new(guesses: &'a mut Guesses) -> Self {
-        Self { uses_names: true, completes: false, found: None, guesses, last_guess: None }
+        let (completes, prefers_empty, found, identifier, last_guess) = Default::default();
+        Self { uses_names: true, completes, prefers_empty, found, identifier, guesses, last_guess }
     }
 
     pub(super) fn deserialize<T: DeserializeOwned>(&mut self, path: &[usize]) -> Result<T, Error> {
-        T::deserialize(Probe { run: self, path: Some(path), depth: 0 })
+        T::deserialize(Probe { run: self, path: Some(path), depth: 0, expected: type_name::<T>() })
     }
 
     /// Blames the failure of this run on its last guess. Returns whether there is another to try.
@@ -126,6 +201,8 @@ struct Probe<'r, 'a> {
     path: Option<&'r [usize]>,
     /// The distance from the path.
     depth: usize,
+    /// The Rust type that is being read. If a visitor makes another, some code converts that.
+    expected: &'static str,
 }
 
 impl<'a> Probe<'_, 'a> {
@@ -142,20 +219,64 @@ impl<'a> Probe<'_, 'a> {
         }
     }
 
-    fn part(&mut self, index: usize) -> Probe<'_, 'a> {
+    /// Like [`Self::enter`], for a type that `V` reads.
+    fn enter_with<'de, V: Visitor<'de>>(&mut self, found: Found) -> Result<Option<usize>, Error> {
+        let is_serdes = type_name::<V>().starts_with("serde_core::de::impls::");
+        let is_plain = (is_serdes || is_derived::<V>())
+            && found.collection != "heap"
+            && contents(self.expected, "alloc::boxed::Box<") == type_name::<V::Value>();
+        self.enter(Found { is_plain, ..found })
+    }
+
+    /// Lets `seed` read one of the type's parts.
+    fn read<'de, S: DeserializeSeed<'de>>(
+        &mut self,
+        index: usize,
+        seed: S,
+    ) -> Result<S::Value, Error> {
+        seed.deserialize(self.part(index, type_name::<S::Value>()))
+    }
+
+    /// Passes a field's or variant's name to `seed`. `is_last` means that it ends the path.
+    ///
+    /// serde lists aliases like other names. But a derived implementation turns each name into a
+    /// value of an enum called `__Field`, which is the same for the aliases.
+    fn identify<'de, S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+        name: &str,
+        is_last: bool,
+    ) -> Result<S::Value, Error> {
+        let identifier = seed.deserialize(StrDeserializer::<Error>::new(name))?;
+        if is_last && type_name::<S::Value>().ends_with("::__Field") {
+            let mut hasher = DefaultHasher::new();
+            std::mem::discriminant(&identifier).hash(&mut hasher);
+            self.run.identifier = Some(hasher.finish());
+        }
+        Ok(identifier)
+    }
+
+    fn unsupported<'de, V: Visitor<'de>>(mut self, kind: &'static str) -> Result<V::Value, Error> {
+        self.enter(Found { value: type_name::<V::Value>(), ..Found::new::<V>(kind, "", 0) })?;
+        // No other guess would help.
+        self.run.last_guess = None;
+        Err(Error::custom("not self-describing"))
+    }
+
+    fn part(&mut self, index: usize, expected: &'static str) -> Probe<'_, 'a> {
         let path = self.path.and_then(|path| path.strip_prefix(&[index]));
         let depth = if path.is_some() { 0 } else { self.depth + 1 };
-        Probe { run: self.run, path, depth }
+        Probe { run: self.run, path, depth, expected }
     }
 
     fn tuple<'de, V: Visitor<'de>>(mut self, found: Found, visitor: V) -> Result<V::Value, Error> {
-        self.enter(found)?;
+        self.enter_with::<V>(found)?;
         visitor.visit_seq(Parts::new(self, 0..found.count))
     }
 
     fn fields<'de, V: Visitor<'de>>(mut self, found: Found, visitor: V) -> Result<V::Value, Error> {
         let all = 0..found.names.len();
-        match self.enter(found)? {
+        match self.enter_with::<V>(found)? {
             Some(first) if self.run.uses_names => {
                 let order = [first].into_iter().chain(all.filter(|index| *index != first));
                 visitor.visit_map(Parts { names: found.names, ..Parts::new(self, order) })
@@ -169,7 +290,10 @@ impl<'a> Probe<'_, 'a> {
 macro_rules! leaves {
     ($($method:ident: $kind:literal, $visit:ident, $count:expr, $value:expr;)*) => {$(
         fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-            self.enter(Found { kind: $kind, ..Found::default() })?;
+            self.enter_with::<V>(Found { kind: $kind, ..Found::default() })?;
+            if self.run.prefers_empty {
+                return visitor.$visit(Default::default());
+            }
             let guess = self.run.guess::<V>($count);
             visitor.$visit($value(guess))
         }
@@ -210,7 +334,7 @@ impl<'de> de::Deserializer<'de> for Probe<'_, '_> {
     }
 
     fn deserialize_unit<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        self.enter(Found { kind: "unit", ..Found::default() })?;
+        self.enter_with::<V>(Found { kind: "unit", ..Found::default() })?;
         visitor.visit_unit()
     }
 
@@ -223,8 +347,10 @@ impl<'de> de::Deserializer<'de> for Probe<'_, '_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        match self.enter(Found::named::<V>("option", "", &["value"]))? {
-            Some(index) => visitor.visit_some(self.part(index)),
+        match self.enter_with::<V>(Found::named::<V>("option", "", &["value"]))? {
+            Some(index) => visitor.visit_some(
+                self.part(index, contents(type_name::<V::Value>(), "core::option::Option<")),
+            ),
             None => visitor.visit_none(),
         }
     }
@@ -234,17 +360,23 @@ impl<'de> de::Deserializer<'de> for Probe<'_, '_> {
         name: &'static str,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.enter(Found::new::<V>("newtype", name, 1))?;
-        visitor.visit_newtype_struct(self.part(0))
+        let found = Found::new::<V>("newtype", name, 1);
+        // A derived visitor also accepts a tuple, and then shows the type of its contents.
+        if is_derived::<V>() {
+            return self.tuple(found, visitor);
+        }
+        self.enter(found)?;
+        visitor.visit_newtype_struct(self.part(0, ""))
     }
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        let element = self.enter(Found::named::<V>("sequence", "", &["element"]))?;
+        let element = self.enter_with::<V>(Found::collection::<V>("sequence", &["element"]))?;
         visitor.visit_seq(Parts::new(self, element))
     }
 
     fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        let has_entry = self.enter(Found::named::<V>("map", "", &["key", "value"]))?.is_some();
+        let has_entry =
+            self.enter_with::<V>(Found::collection::<V>("map", &["key", "value"]))?.is_some();
         visitor.visit_map(Entry { probe: self, has_entry })
     }
 
@@ -280,23 +412,40 @@ impl<'de> de::Deserializer<'de> for Probe<'_, '_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let chosen = self.enter(Found::named::<V>("enum", name, variants))?;
+        let chosen = self.enter_with::<V>(Found::named::<V>("enum", name, variants))?;
         let index = chosen.unwrap_or_else(|| self.run.guess::<V>(variants.len()));
         let variant = variants.get(index).ok_or_else(|| Error::custom("no variants"))?;
-        let found = Found { variant, ..Found::new::<V>("", name, 0) };
-        visitor.visit_enum(Variant { probe: self.part(index), index, found })
+        let found = Found { variant, is_plain: true, ..Found::new::<V>("", name, 0) };
+        visitor.visit_enum(Variant {
+            probe: self.part(index, type_name::<V::Value>()),
+            index,
+            found,
+        })
     }
 
     // Postcard doesn't support these either.
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("not self-describing"))
+        self.unsupported::<V>("any")
     }
 
-    serde::forward_to_deserialize_any!(identifier ignored_any);
+    fn deserialize_identifier<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        self.unsupported::<V>("identifier")
+    }
+
+    serde::forward_to_deserialize_any!(ignored_any);
 
     fn is_human_readable(&self) -> bool {
         false
     }
+}
+
+fn is_derived<V>() -> bool {
+    type_name::<V>().split_once("::__Visitor").is_some_and(|(path, _)| path.contains("Deserialize"))
+}
+
+/// The argument of `type_name` if that begins with `wrapper`, and otherwise all of it.
+fn contents(type_name: &'static str, wrapper: &str) -> &'static str {
+    type_name.strip_prefix(wrapper).and_then(|it| it.strip_suffix('>')).unwrap_or(type_name)
 }
 
 fn bytes(guess: usize) -> &'static [u8] {
@@ -326,7 +475,7 @@ impl<'de> SeqAccess<'de> for Parts<'_, '_> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, Error> {
-        self.order.pop().map(|index| seed.deserialize(self.probe.part(index))).transpose()
+        self.order.pop().map(|index| self.probe.read(index, seed)).transpose()
     }
 }
 
@@ -337,8 +486,9 @@ impl<'de> MapAccess<'de> for Parts<'_, '_> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, Error> {
-        let name = self.order.last().map(|index| StrDeserializer::new(self.names[*index]));
-        name.map(|name| seed.deserialize(name)).transpose()
+        let Some(&index) = self.order.last() else { return Ok(None) };
+        let is_last = self.probe.path == Some(&[index]);
+        self.probe.identify(seed, self.names[index], is_last).map(Some)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
@@ -360,11 +510,11 @@ impl<'de> MapAccess<'de> for Entry<'_, '_> {
         seed: S,
     ) -> Result<Option<S::Value>, Error> {
         let has_entry = std::mem::take(&mut self.has_entry);
-        has_entry.then(|| seed.deserialize(self.probe.part(0))).transpose()
+        has_entry.then(|| self.probe.read(0, seed)).transpose()
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        seed.deserialize(self.probe.part(1))
+        self.probe.read(1, seed)
     }
 
     /// Visits the value first if the path leads there, so that we need not guess a key.
@@ -396,9 +546,10 @@ impl<'de> EnumAccess<'de> for Variant<'_, '_> {
     type Error = Error;
     type Variant = Self;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Error> {
+    fn variant_seed<S: DeserializeSeed<'de>>(mut self, seed: S) -> Result<(S::Value, Self), Error> {
         let variant = if self.probe.run.uses_names {
-            seed.deserialize(StrDeserializer::new(self.found.variant))
+            let is_last = self.probe.path.is_some_and(<[usize]>::is_empty);
+            self.probe.identify(seed, self.found.variant, is_last)
         } else {
             seed.deserialize(U32Deserializer::new(self.index as u32))
         };
@@ -415,7 +566,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, '_> {
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(mut self, seed: S) -> Result<S::Value, Error> {
         self.probe.enter(Found { kind: "newtype", count: 1, ..self.found })?;
-        seed.deserialize(self.probe.part(0))
+        self.probe.read(0, seed)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, count: usize, visitor: V) -> Result<V::Value, Error> {

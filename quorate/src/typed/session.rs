@@ -1,6 +1,6 @@
 //! [`TypedSession`], a named session for typed commands.
 
-use super::{Typed, TypedPending, TypedStateMachine};
+use super::{COMMAND, TypedPending, TypedStateMachine, identity, with_request};
 use crate::{Reason, Session};
 use std::fmt::{self, Debug};
 use std::marker::PhantomData;
@@ -20,10 +20,8 @@ impl<M: TypedStateMachine> TypedSession<M> {
     /// Executes a command after all earlier ones. See [`Session::propose`].
     #[must_use]
     pub fn execute(&self, command: &M::Command) -> TypedPending<M::Reply> {
-        TypedPending::of(match Typed::<M>::encode_command(command) {
-            Ok(bytes) => self.session.propose(&bytes),
-            Err(_) => self.session.fail(Reason::Undecodable),
-        })
+        let sent = with_request(&[COMMAND], command, |bytes| self.session.propose(bytes));
+        TypedPending::of(sent.unwrap_or_else(|text| self.session.fail(Reason::WrongType(text))))
     }
 
     /// See [`Session::with_timeout`].
@@ -33,9 +31,9 @@ impl<M: TypedStateMachine> TypedSession<M> {
     }
 }
 
-impl<M> From<Session> for TypedSession<M> {
+impl<M: TypedStateMachine> From<Session> for TypedSession<M> {
     fn from(session: Session) -> Self {
-        Self { session, machine: PhantomData }
+        Self { session: session.for_application(identity::for_commands::<M>), machine: PhantomData }
     }
 }
 
@@ -49,7 +47,7 @@ impl<M> Deref for TypedSession<M> {
 
 impl<M> Clone for TypedSession<M> {
     fn clone(&self) -> Self {
-        self.session.clone().into()
+        Self { session: self.session.clone(), machine: PhantomData }
     }
 }
 

@@ -9,7 +9,6 @@
 
 use super::probe::{Found, Guesses, Run};
 use quorate_replica::{Shape, ShapeNode, ShapePart, guard};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::HashMap;
 
@@ -18,114 +17,161 @@ const ATTEMPTS_MAX: usize = 64;
 /// Limits the work for a type whose implementation invents ever more types.
 const NODES_MAX: usize = 1 << 14;
 
-/// Returns the shape of `T`.
-pub(super) fn of<T: DeserializeOwned>() -> Shape {
-    Explorer::<T>::explore(None)
+/// What we have found out about a type.
+pub(super) struct Explored<T> {
+    pub(super) shape: Shape,
+    /// Why the type cannot read an encoding by position, and what to write instead.
+    pub(super) fault: Option<String>,
+    /// Whether only serde's own or derived code reads it, which accepts all values of its shape.
+    pub(super) is_plain: bool,
+    /// Made-up values, which together contain every part of the type that accepts our guesses.
+    pub(super) samples: Vec<T>,
 }
 
-/// Also records whether each variant [`round_trips`], and its version if there is a `version_of`.
-pub(super) fn inspected<T: Serialize + DeserializeOwned>(
-    version_of: Option<fn(&T) -> u32>,
-) -> Shape {
-    Explorer::explore(Some((version_of, round_trips::<T>)))
+/// Explores `T`. Also records the version of each variant, if there is a `version_of`.
+pub(super) fn explore<T: DeserializeOwned>(version_of: Option<fn(&T) -> u32>) -> Explored<T> {
+    let (known, guesses, by_name, by_position) = Default::default();
+    let found =
+        Explored { shape: Shape::default(), fault: None, is_plain: true, samples: Vec::new() };
+    let mut explorer = Explorer { version_of, found, known, guesses, by_name, by_position };
+    explorer.sample();
+    explorer.visit("it");
+    explorer.found
 }
-
-/// Whether `value` is read as what was written. It is not if its enum has a variant with
-/// `#[serde(skip)]` before it, which serde counts when it writes, but not when it reads.
-fn round_trips<T: Serialize + DeserializeOwned>(value: &T) -> bool {
-    let Ok(written) = super::encode(value) else { return true };
-    super::decode_all::<T>(&written).and_then(|it| super::encode(&it)).is_ok_and(|it| it == written)
-}
-
-/// Return a value's version, and whether it [`round_trips`].
-type Inspectors<T> = (Option<fn(&T) -> u32>, fn(&T) -> bool);
 
 struct Explorer<T> {
-    inspectors: Option<Inspectors<T>>,
-    nodes: Vec<ShapeNode>,
+    version_of: Option<fn(&T) -> u32>,
+    found: Explored<T>,
     /// The index of each type that we have seen. A type may contain itself.
     known: HashMap<Found, usize>,
     guesses: Guesses,
+    /// The current path, as indexes into serde's lists of names, which include aliases.
+    by_name: Vec<usize>,
+    /// The same path, as positions in the encoding.
+    by_position: Vec<usize>,
 }
 
 impl<T: DeserializeOwned> Explorer<T> {
-    fn explore(inspectors: Option<Inspectors<T>>) -> Shape {
-        let (nodes, known, guesses) = Default::default();
-        let mut explorer = Self { inspectors, nodes, known, guesses };
-        explorer.visit(&mut Vec::new());
-        Shape(explorer.nodes)
-    }
-
-    /// Adds the node at `path` and everything inside it. Returns its index.
-    fn visit(&mut self, path: &mut Vec<usize>) -> usize {
-        let found = self.find(path).filter(|_| self.nodes.len() < NODES_MAX).unwrap_or_default();
+    /// Adds the node at the current path and everything inside it. Returns its index. `place`
+    /// describes the field or variant that contains it.
+    fn visit(&mut self, place: &str) -> usize {
+        let has_room = self.found.shape.0.len() < NODES_MAX;
+        let mut found = self.find().filter(|_| has_room).unwrap_or_default();
+        if let Some(cause) = found.unsupported() {
+            self.found.fault.get_or_insert(format!("{place} {cause}"));
+            found = Found::default();
+        }
+        self.found.is_plain &= found.is_plain;
         if let Some(index) = self.known.get(&found) {
             return *index;
         }
-        let index = self.nodes.len();
-        let (kind, name) = (found.kind(), found.name());
-        self.nodes.push(ShapeNode { kind, name, parts: Vec::new() });
+        let index = self.found.shape.0.len();
+        let (kind, name, collection) = (found.kind(), found.name(), found.collection.into());
+        let owner = name.clone();
+        self.found.shape.0.push(ShapeNode { kind, name, collection, parts: Vec::new() });
         self.known.insert(found, index);
-
-        for (position, name) in found.part_names().into_iter().enumerate() {
-            path.push(position);
-            let inspected = if found.is_enum() { self.inspect(path) } else { None };
-            let (version, round_trips) = inspected.map_or((None, None), |it| (it.0, Some(it.1)));
-            let node = self.visit(path);
-            path.pop();
-            self.nodes[index].parts.push(ShapePart { name, node, version, round_trips });
+        if let Some(cause) = found.if_it_needs_names()
+            && self.first_part().is_some_and(|part| part.is_identifier())
+        {
+            self.found.fault = Some(cause);
         }
+
+        let mut parts: Vec<ShapePart> = Vec::new();
+        let (mut position, mut previous) = (0, None);
+        for (number, name) in found.part_names().into_iter().enumerate() {
+            self.by_name.push(number);
+            let identifier = found.has_names().then(|| self.identifier()).flatten();
+            if let Some(last) =
+                parts.last().filter(|_| identifier.is_some_and(|_| identifier == previous))
+            {
+                parts.push(ShapePart { name, is_alias: true, ..*last });
+            } else {
+                self.by_position.push(position);
+                let version = self.sample().filter(|_| found.is_enum());
+                let inner = format!("`{name}` in `{owner}`");
+                let node = self.visit(if found.has_names() { &inner } else { place });
+                parts.push(ShapePart { name, node, version, is_alias: false });
+                self.by_position.pop();
+                (position, previous) = (position + 1, identifier);
+            }
+            self.by_name.pop();
+        }
+        self.found.shape.0[index].parts = parts;
         index
     }
 
-    fn find(&mut self, path: &[usize]) -> Option<Found> {
+    fn find(&mut self) -> Option<Found> {
         // Names let us skip a struct's other fields, but a handwritten implementation may only
         // accept positions.
-        [true, false].into_iter().find_map(|uses_names| {
-            self.attempt(|run| {
-                run.uses_names = uses_names;
-                let _ = run.deserialize::<T>(path);
-                run.found
-            })
+        self.follow(true, |run| run.found).or_else(|| self.follow(false, |run| run.found))
+    }
+
+    /// What the current node asks for first when it is read by position.
+    fn first_part(&mut self) -> Option<Found> {
+        self.by_position.push(0);
+        let found = self.follow(false, |run| run.found);
+        self.by_position.pop();
+        found
+    }
+
+    /// The field or variant that the path's last name selects. Its aliases select the same one.
+    fn identifier(&mut self) -> Option<u64> {
+        self.follow(true, |run| run.identifier)
+    }
+
+    /// Follows the current path until `result` returns something.
+    fn follow<R>(&mut self, uses_names: bool, result: fn(&Run<'_>) -> Option<R>) -> Option<R> {
+        let path = if uses_names { &self.by_name } else { &self.by_position };
+        attempt(&mut self.guesses, |run| {
+            run.uses_names = uses_names;
+            let _ = run.deserialize::<T>(path);
+            result(run)
         })
     }
 
-    /// Makes up a value that contains the variant at `path`, and runs the inspectors on it.
-    fn inspect(&mut self, path: &[usize]) -> Option<(Option<u32>, bool)> {
-        let (version_of, round_trips) = self.inspectors?;
-        self.attempt(|run| {
-            run.completes = true;
-            let value = run.deserialize::<T>(path).ok()?;
-            Some((version_of.map(|version_of| version_of(&value)), round_trips(&value)))
-        })
-    }
+    /// Makes up values that contain the current path. Returns their version.
+    fn sample(&mut self) -> Option<u32> {
+        let make = |run: &mut Run<'_>| {
+            (run.uses_names, run.completes) = (false, true);
+            run.deserialize::<T>(&self.by_position).ok()
+        };
+        let sample = attempt(&mut self.guesses, make)?;
+        let version = self.version_of.and_then(|version_of| guard(|| version_of(&sample)).ok());
 
-    /// Repeats `once` with other guesses until it succeeds.
-    fn attempt<R>(&mut self, mut once: impl FnMut(&mut Run<'_>) -> Option<R>) -> Option<R> {
-        for _ in 0..ATTEMPTS_MAX {
-            let mut run = Run::new(&mut self.guesses);
-            if let Ok(Some(result)) = guard(|| once(&mut run)) {
-                return Some(result);
-            }
-            if !run.reject_last_guess() {
-                break;
-            }
+        // `skip_serializing_if` usually leaves out an empty value.
+        let mut run = Run::new(&mut self.guesses);
+        run.prefers_empty = true;
+        let empty = guard(|| make(&mut run)).ok().flatten();
+        self.found.samples.extend([sample].into_iter().chain(empty));
+        version
+    }
+}
+
+/// Repeats `once` with other guesses until it succeeds.
+fn attempt<R>(guesses: &mut Guesses, mut once: impl FnMut(&mut Run<'_>) -> Option<R>) -> Option<R> {
+    for _ in 0..ATTEMPTS_MAX {
+        let mut run = Run::new(guesses);
+        if let Ok(Some(result)) = guard(|| once(&mut run)) {
+            return Some(result);
         }
-        None
+        if !run.reject_last_guess() {
+            break;
+        }
     }
+    None
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(dead_code, reason = "the types are only explored")]
     use super::*;
-    use serde::Deserialize;
+    use serde::{Deserialize, Serialize};
     use std::collections::{BTreeMap, HashMap};
     use std::num::NonZeroU32;
 
     /// Prints the shape, with each named type in full only once.
     fn text(shape: &Shape, index: usize, seen: &mut Vec<usize>) -> String {
-        let ShapeNode { kind, name, parts } = &shape.0[index];
+        let ShapeNode { kind, name, parts, .. } = &shape.0[index];
         if parts.is_empty() {
             return if kind.is_empty() { "?".into() } else { kind.clone() };
         }
@@ -138,7 +184,7 @@ mod tests {
     }
 
     fn shape<T: DeserializeOwned>() -> String {
-        text(&of::<T>(), 0, &mut Vec::new())
+        text(&explore::<T>(None).shape, 0, &mut Vec::new())
     }
 
     /// Accepts no text that we could guess.
@@ -186,6 +232,34 @@ mod tests {
     }
 
     #[test]
+    fn own_code_is_noticed() {
+        #[derive(Deserialize)]
+        struct Id<T>(T);
+        #[derive(Deserialize)]
+        enum State<T> {
+            Empty,
+            Full { map: HashMap<String, (Option<Box<Id<T>>>, Vec<u8>)> },
+        }
+        #[derive(Deserialize)]
+        struct Checked(#[serde(deserialize_with = "u8::deserialize")] u8);
+        #[derive(Deserialize)]
+        #[serde(from = "Id<u8>")]
+        struct Converted;
+        impl From<Id<u8>> for Converted {
+            fn from(_: Id<u8>) -> Self {
+                Self
+            }
+        }
+
+        assert!(explore::<State<u8>>(None).is_plain);
+        assert!(!explore::<State<Picky>>(None).is_plain);
+        assert!(!explore::<State<Option<Picky>>>(None).is_plain);
+        assert!(!explore::<State<Checked>>(None).is_plain);
+        assert!(!explore::<(Id<u8>, Converted)>(None).is_plain);
+        assert!(!explore::<State<uuid::Uuid>>(None).is_plain);
+    }
+
+    #[test]
     fn generic_types_are_told_apart() {
         #[derive(Deserialize)]
         struct Of<T>(T);
@@ -211,10 +285,11 @@ mod tests {
         enum Command {
             Paint { id: NonZeroU32, colors: Vec<Color> },
         }
-        let shape = inspected(Some(|Command::Paint { colors, .. }| match colors[..] {
-            [Color::Blue] => 2,
-            _ => 1,
-        }));
+        let Explored { shape, .. } =
+            explore(Some(|Command::Paint { colors, .. }| match colors[..] {
+                [Color::Blue] => 2,
+                _ => 1,
+            }));
         let color = shape.0.iter().find(|node| node.name == "Color").unwrap();
         assert_eq!(color.parts.iter().map(|it| it.version).collect::<Vec<_>>(), [Some(1), Some(2)]);
     }

@@ -66,6 +66,7 @@ commands!(first, 1, { Deposit { amount: u64, to: u8 }, Audit });
 
 commands!(moved, 1, { Deposit { amount: u64, to: u8 }, Audit });
 commands!(renamed, 1, { Deposit { amount: u64, #[serde(rename = "to")] account: u8 }, Audit });
+commands!(aliased, 1, { Deposit { amount: u64, #[serde(alias = "to")] account: u8 }, #[serde(alias = "Audit")] Check });
 commands!(extended, 2, { Deposit { amount: u64, to: u8 }, Audit, Close }, Close is new);
 state!(sorted_map, 1, { balance: u64, owners: std::collections::BTreeMap<String, Option<u8>> });
 
@@ -75,8 +76,8 @@ commands!(lost, 1, { Deposit { amount: u64 }, Audit });
 commands!(reordered, 1, { Deposit { to: u8, amount: u64 }, Audit });
 commands!(retyped, 1, { Deposit { amount: i64, to: u8 }, Audit });
 commands!(lost_variant, 1, { Deposit { amount: u64, to: u8 } });
+commands!(lost_variant_in_2, 2, { Deposit { amount: u64, to: u8 } });
 commands!(reordered_variants, 1, { Audit, Deposit { amount: u64, to: u8 } });
-commands!(skipped, 1, { #[serde(skip)] #[expect(dead_code, reason = "only its place matters")] Local, Deposit { amount: u64, to: u8 }, Audit });
 commands!(no_version, 1, { Deposit { amount: u64, to: u8 }, Audit, Close });
 commands!(no_version_of, 2, { Deposit { amount: u64, to: u8 }, Audit, Close });
 state!(lost_in_state, 1, { balance: u64 });
@@ -93,6 +94,7 @@ fn site() -> Site {
     deposit();
     replica.handle().checkpoint().wait().unwrap();
     deposit();
+    site.crash(replica);
     site
 }
 
@@ -122,7 +124,6 @@ fn careless_changes_are_refused() {
         retyped: "from u64 to i64",
         lost_variant: "`Command` has lost the variant `Audit`",
         reordered_variants: "`Audit` before `Deposit`",
-        skipped: "`serde(skip)`",
         no_version: "`Close` without a new version",
         no_version_of: "`version_of` returns 1",
         lost_in_state: "`Bank` has lost the field `owners`",
@@ -155,7 +156,30 @@ state!(shifted, 1, { balance: u64, plans: Vec<super::ShiftedPlan> });
 fn skipped_variant_in_the_state_is_refused() {
     let site = Site::new();
     assert_eq!(balance!(site, planned), "0");
-    assert_names(&site.refusal(Typed::new(shifted::Bank::default())), &["`Free`", "`serde(skip)`"]);
+    assert_names(&site.refusal(Typed::new(shifted::Bank::default())), &["`Free`", "serde(skip)"]);
+}
+
+state!(listed, 1, { balance: u64, sums: Vec<u64>, blob: Vec<u8> });
+state!(queued, 1, { balance: u64, sums: std::collections::VecDeque<u64>, blob: std::ffi::CString });
+state!(deduplicated, 1, { balance: u64, sums: std::collections::BTreeSet<u64>, blob: Vec<u8> });
+
+/// Without commands in the log, a new version may otherwise change their type in any way.
+#[test]
+fn new_variant_always_needs_its_version() {
+    let site = Site::new();
+    assert_eq!(balance!(site, first), "0");
+    let text = site.refusal(Typed::new(no_version_of::Bank::default()));
+    assert_names(&text, &["`version_of` returns 1"]);
+    assert_eq!(balance!(site, lost_variant_in_2), "0");
+}
+
+#[test]
+fn list_cannot_become_a_set() {
+    let site = Site::new();
+    assert_eq!(balance!(site, listed), "0");
+    let text = site.refusal(Typed::new(deduplicated::Bank::default()));
+    assert_names(&text, &["`sums` of `Bank`", "from a list to a set", "`from_checkpoint`"]);
+    assert_eq!(balance!(site, queued), "0");
 }
 
 #[test]
@@ -163,6 +187,7 @@ fn harmless_changes_start_and_can_be_rolled_back() {
     let site = site();
     assert_eq!(balance!(site, moved), "1000");
     assert_eq!(balance!(site, renamed), "1000");
+    assert_eq!(balance!(site, aliased), "1000");
     assert_eq!(balance!(site, sorted_map), "1000");
     assert_eq!(balance!(site, extended), "1000");
     assert_eq!(balance!(site, first), "1000");

@@ -517,7 +517,10 @@ mod tests {
         for slot in 90..110 {
             let mut emitted = BytesMut::new();
             [&b"topic"[..], b"payload"].iter().for_each(|item| put_item(&mut emitted, item));
-            store.append(encode_block(Slot(slot), &emitted, &mut BytesMut::new()), &mut Vec::new());
+            store.append(
+                encode_block(Slot(slot), &emitted, &[], &mut BytesMut::new()),
+                &mut Vec::new(),
+            );
         }
         preamble.events = store.retained();
 

@@ -289,14 +289,16 @@ pub enum Reason {
          the replicas run compatible versions"
     )]
     Malformed,
-    /// The request or its reply could not be decoded as the expected type.
+    /// The replicas could not decode a typed request, or have not activated its version.
     #[error(
-        "cannot decode the request or its reply: the client and the replicas use different types, \
-         the request is nested too deeply, or the replicas have not activated this command yet. \
-         Check the types; for a new command, upgrade every replica and then activate the new \
-         version"
+        "cannot decode the request: the client and the replicas use different types, the request \
+         is nested too deeply, or the replicas have not activated this command yet. Check the \
+         types; for a new command, upgrade every replica and then activate the new version"
     )]
     Undecodable,
+    /// A typed value would not have arrived as it was sent. The text names the type and the cause.
+    #[error("{0}")]
+    WrongType(String),
     /// A member does not support the application version that was to be activated.
     #[error(
         "cannot activate application version {version}, because replica {node} only supports \

@@ -1,6 +1,6 @@
 //! [`Feed`], the subscriber's end of a topic.
 
-use super::encoding::{last_place, take_record};
+use super::encoding::{Record, last_place, take_record};
 use super::position::{Place, Position};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::{block_on, refuse_runtime};
@@ -70,10 +70,11 @@ impl EventPage {
     }
 
     #[inline]
-    fn pop(&mut self) -> Option<Event> {
+    fn pop(&mut self, last_outline: &mut Vec<u8>) -> Option<Event> {
         let records = self.runs.front_mut()?;
         let mut rest = &records[..];
-        let (place, payload) = take_record(&mut rest)?;
+        let Record { place, payload, outline } = take_record(&mut rest)?;
+        outline.clone_into(last_outline);
         let (payload, left) = (records.slice_ref(payload), rest.len());
         records.advance(records.len() - left);
         self.runs.pop_front_if(|records| records.is_empty());
@@ -99,12 +100,20 @@ pub struct Feed {
     source: Box<dyn EventSource>,
     page: Option<EventPage>,
     position: Position,
+    outline: Vec<u8>,
 }
 
 impl Feed {
     #[doc(hidden)]
     pub fn new(source: impl EventSource + 'static, after: Position) -> Self {
-        Self { source: Box::new(source), page: None, position: after }
+        Self { source: Box::new(source), page: None, position: after, outline: Vec::new() }
+    }
+
+    /// The outline of the last event's type, which is empty unless that event is typed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn outline(&self) -> &[u8] {
+        &self.outline
     }
 
     /// The position to resume after: that of the last event that this feed has returned, or a later
@@ -131,7 +140,7 @@ impl Feed {
     /// Polls for the next event, for example to implement a `Stream`.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Event, Failure>> {
         loop {
-            if let Some(event) = self.page.as_mut().and_then(EventPage::pop) {
+            if let Some(event) = self.page.as_mut().and_then(|page| page.pop(&mut self.outline)) {
                 self.position = event.position;
                 return Poll::Ready(Ok(event));
             }

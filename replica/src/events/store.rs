@@ -249,7 +249,7 @@ impl Index {
 /// The records that follow `after`.
 fn following(records: &Bytes, after: Place) -> Bytes {
     let (mut start, mut rest) = (&records[..], &records[..]);
-    while take_record(&mut rest).is_some_and(|(place, _)| place <= after) {
+    while take_record(&mut rest).is_some_and(|record| record.place <= after) {
         start = rest;
     }
     records.slice_ref(start)

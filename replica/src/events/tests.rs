@@ -22,7 +22,7 @@ fn emit(store: &EventStore, slot: u64, events: &[(&str, &str)]) {
         put_item(&mut emitted, topic.as_bytes());
         put_item(&mut emitted, payload.as_bytes());
     }
-    store.append(encode_block(Slot(slot), &emitted, &mut BytesMut::new()), &mut Vec::new());
+    store.append(encode_block(Slot(slot), &emitted, &[], &mut BytesMut::new()), &mut Vec::new());
 }
 
 fn feed(store: &Arc<EventStore>, topic: &str, after: Position) -> Feed {

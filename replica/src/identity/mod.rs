@@ -4,6 +4,7 @@
 //! name is only a guess, so it ignores module paths and wrappers. A release may declare another one
 //! if it keeps the type's name, or rename the type if it declares the old name.
 
+pub(crate) mod commands;
 pub(crate) mod schema;
 pub(crate) mod stored;
 pub(crate) mod unnamed;
@@ -11,7 +12,7 @@ pub(crate) mod unnamed;
 use crate::state::state_machine::StateMachine;
 use crate::text::escape;
 use bytes::Bytes;
-use schema::Schema;
+use schema::{Releases, Schema};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::{fmt, io};
@@ -58,6 +59,14 @@ pub struct ApplicationIdentity {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{}", escape(.0))]
 pub struct ApplicationMismatch(String);
+
+impl ApplicationMismatch {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(text: String) -> Self {
+        Self(text)
+    }
+}
 
 impl From<ApplicationMismatch> for io::Error {
     fn from(error: ApplicationMismatch) -> Self {
@@ -152,7 +161,22 @@ impl ApplicationIdentity {
         decode(bytes, subject)
     }
 
-    /// Checks that this release may use `subject`, which `writer` has stored.
+    /// Checks that this release's types read their own values.
+    pub(crate) fn check_usable(&self) -> Result<(), ApplicationMismatch> {
+        let fault = self.schema.as_ref().and_then(|schema| schema.fault.as_ref());
+        fault.map_or(Ok(()), |it| Err(ApplicationMismatch(format!("{self} cannot use {it}"))))
+    }
+
+    /// Checks that this release may apply the commands in `subject`, which `writer` has stored.
+    pub(crate) fn check_commands(
+        &self,
+        writer: &Self,
+        subject: &str,
+    ) -> Result<(), ApplicationMismatch> {
+        self.check_types(writer, subject, "this program", |it| it.check_log())
+    }
+
+    /// Checks that this release may use the state in `subject`, which `writer` has stored.
     pub(crate) fn check_data(
         &self,
         writer: &Self,
@@ -161,7 +185,7 @@ impl ApplicationIdentity {
         if !self.may_succeed(writer) {
             return Err(self.other_application(writer, subject, "this program"));
         }
-        self.check_types(writer, subject, "this program")
+        self.check_types(writer, subject, "this program", |it| it.check_states())
     }
 
     /// Checks that `own` may work with `subject`, which runs `other`. Either may be the newer one.
@@ -174,10 +198,30 @@ impl ApplicationIdentity {
         other: &Self,
         subject: &str,
     ) -> Result<(), ApplicationMismatch> {
+        self.check_name(own, other, subject)?;
+        self.check_types(other, subject, own, |it| it.check_log().and_then(|()| it.check_states()))
+    }
+
+    /// Checks that this client may send its requests to a cluster that runs `other`.
+    ///
+    /// # Errors
+    /// Same as [`Self::check_peer`].
+    #[doc(hidden)]
+    pub fn check_cluster(&self, other: &Self) -> Result<(), ApplicationMismatch> {
+        self.check_name("this client", other, "the cluster")?;
+        self.check_types(other, "the cluster", "this client", |it| it.check_requests())
+    }
+
+    fn check_name(
+        &self,
+        own: &str,
+        other: &Self,
+        subject: &str,
+    ) -> Result<(), ApplicationMismatch> {
         if !self.may_succeed(other) && !other.may_succeed(self) {
             return Err(self.other_application(other, subject, own));
         }
-        self.check_types(other, subject, own)
+        Ok(())
     }
 
     /// Checks that `subject`, which belongs to `other`, is of the same shard as `own`.
@@ -237,18 +281,20 @@ impl ApplicationIdentity {
         ApplicationMismatch(text)
     }
 
+    fn releases<'a>(&'a self, other: &'a Self) -> Option<Releases<'a>> {
+        let (ours, theirs) = self.schema.as_ref().zip(other.schema.as_ref())?;
+        Some(Releases::new((ours, self.newest_version), (theirs, other.newest_version)))
+    }
+
     fn check_types(
         &self,
         other: &Self,
         subject: &str,
         own: &str,
+        check: fn(&Releases<'_>) -> Result<(), String>,
     ) -> Result<(), ApplicationMismatch> {
-        let Some((ours, theirs)) = self.schema.as_ref().zip(other.schema.as_ref()) else {
-            return Ok(());
-        };
-        let (ours, theirs) = ((ours, self.newest_version), (theirs, other.newest_version));
-        let (older, newer) = if ours.1 < theirs.1 { (ours, theirs) } else { (theirs, ours) };
-        schema::check(older, newer).map_err(|change| {
+        let Some(releases) = self.releases(other) else { return Ok(()) };
+        check(&releases).map_err(|change| {
             ApplicationMismatch(format!(
                 "{subject} belongs to {other}, and {own}, {self}, has incompatible types: {change}"
             ))

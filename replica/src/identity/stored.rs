@@ -1,6 +1,6 @@
 //! The file in which a data directory names its application (rule V7).
 
-use super::{ApplicationIdentity, ApplicationMismatch, MachineKind, unnamed};
+use super::{ApplicationIdentity, ApplicationMismatch, MachineKind, commands, unnamed};
 use crate::checkpoint::{Preamble, read_preamble};
 use crate::node::NodeError;
 use crate::offline::restore::NO_CLUSTER;
@@ -8,7 +8,7 @@ use crate::options::NodeOptions;
 use crate::state::guard::guard_io;
 use crate::state::state_machine::AnyStateMachine;
 use crate::state::version::{UnsupportedVersion, supported_versions};
-use quorate_consensus::Configuration;
+use quorate_consensus::{Configuration, Slot};
 use quorate_pmem_log::{LogReader, Medium, SideFile};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -63,17 +63,35 @@ impl StoredIdentity {
         }
     }
 
+    /// Checks that `own` may use the directory. If its commands or replies have other types, it
+    /// must not use the log up to the returned slot, which comes from [`commands::covered_through`].
     pub(crate) fn check(
         &self,
         own: &ApplicationIdentity,
         medium: &dyn Medium,
-    ) -> Result<(), ApplicationMismatch> {
-        own.check_data(&self.application, &subject(medium))?;
+        covered_through: impl FnOnce() -> Option<Slot>,
+    ) -> Result<Option<Slot>, ApplicationMismatch> {
+        let subject = subject(medium);
+        own.check_data(&self.application, &subject)?;
         // The directory of a replica without shards may become any shard's.
-        if self.application.shard.is_none() {
-            return Ok(());
+        if self.application.shard.is_some() {
+            own.check_shard("this", &self.application, &subject)?;
         }
-        own.check_shard("this", &self.application, &subject(medium))
+
+        let Err(mismatch) = own.check_commands(&self.application, &subject) else {
+            return Ok(None);
+        };
+        // Either release may be the new one, since it can be rolled back until it is activated.
+        let is_new = own.newest_version.max(self.application.newest_version) > self.active_version;
+        // A release that only adds a command is meant for a rolling upgrade, which it would fail.
+        if !is_new || own.releases(&self.application).is_some_and(|it| it.lack_a_version()) {
+            return Err(mismatch);
+        }
+        covered_through().map(Some).ok_or_else(|| {
+            ApplicationMismatch(format!(
+                "{mismatch}. This replica's log has commands after its newest checkpoint"
+            ))
+        })
     }
 }
 
@@ -94,6 +112,7 @@ pub fn check_directory(
     let describe = || Ok((supported_versions(machine.methods())?, machine.identity()));
     let (supported, mut own) = guard_io(describe).map_err(NodeError::StateMachine)?;
     own.shard = options.internal.shard;
+    own.check_usable()?;
 
     let check_version = |needed| match needed > supported.newest {
         true => Err(UnsupportedVersion { needed, supported }.into()),
@@ -107,7 +126,11 @@ pub fn check_directory(
         let Some((preamble, _)) = newest_checkpoint(&log) else { return Ok(()) };
         return check_version(preamble.head.application_version());
     };
-    stored.check(&own, &**medium)?;
+    stored.check(&own, &**medium, || {
+        let log = LogReader::open_on(Arc::clone(medium)).ok()?;
+        let read = |first, bytes, out: &mut _| log.read(first, bytes, out);
+        commands::covered_through(Arc::clone(medium), log.recovered(), read)
+    })?;
     if stored.active_protocol > options.protocol {
         let (active, supported) = (stored.active_protocol, options.protocol);
         return Err(NodeError::Protocol { active, supported });
@@ -125,7 +148,9 @@ pub(crate) fn check_log(
     let Some(stored) = StoredIdentity::read(&**log.medium())? else {
         return Ok(check_contents(log, &own, machine)?.unwrap_or(own));
     };
-    own.check_data(&stored.application, &subject(&**log.medium()))?;
+    let subject = subject(&**log.medium());
+    own.check_data(&stored.application, &subject)?;
+    own.check_commands(&stored.application, &subject)?;
     Ok(stored.application)
 }
 
@@ -147,6 +172,9 @@ fn check_contents(
     let Some(writer) = check_image(preamble.application.as_deref(), &prefix, own, &subject)? else {
         return unnamed::check_decodable(log, own, machine, &subject).map(|()| None);
     };
+    if !is_restored {
+        own.check_commands(&writer, &subject)?;
+    }
     // A backup may move an application to shards and back.
     if own.shard.is_some() && writer.shard.is_some() {
         own.check_shard("this", &writer, &subject)?;
@@ -189,7 +217,7 @@ fn newest_checkpoint(log: &LogReader) -> Option<(Preamble, Vec<u8>)> {
     })
 }
 
-/// Checks a checkpoint or a backup, given the identity in it and the first bytes of its state.
+/// Checks the state in a checkpoint or a backup, given the identity in it and the first bytes of its state.
 pub(crate) fn check_image(
     application: Option<&[u8]>,
     prefix: &[u8],

@@ -3,11 +3,11 @@
 //! The server's data has marks of its own, and a typed state machine can tell whether it decodes a
 //! command. Any other application is trusted, and names the directory once it has replayed it.
 
+use super::commands::{self, READ_BYTES};
 use super::{ApplicationIdentity, ApplicationMismatch, MachineKind};
 use crate::state::guard::guard;
 use crate::state::state_machine::AnyStateMachine;
-use quorate_consensus::batch::{BATCH_HEADER_BYTES, CONTROL_SESSION, take_group, take_item};
-use quorate_consensus::{Slot, ValueKind};
+use quorate_consensus::Slot;
 use quorate_pmem_log::LogReader;
 use std::io::{self, Read};
 
@@ -21,8 +21,6 @@ const SERVER_STATE_PREFIX: &[u8] = b"QKVIMG";
 const SERVER_INITIALIZE: u8 = 8;
 /// The server proposes that command as soon as it has a cluster, so few can precede it.
 const SERVER_INITIALIZE_WITHIN: usize = 4096;
-
-const READ_BYTES: usize = 1 << 20;
 
 /// Reads as much of a state as [`check_state`] needs.
 pub(crate) fn read_prefix(image: &mut dyn Read) -> io::Result<Vec<u8>> {
@@ -113,17 +111,11 @@ fn any_command(log: &LogReader, mut matches: impl FnMut(&[u8]) -> bool) -> Optio
         let Some(last) = entries.last() else { return found };
         next = last.slot.next();
 
-        for entry in entries.iter().filter(|entry| entry.value.kind == ValueKind::Commands) {
-            let mut groups = entry.value.bytes.get(BATCH_HEADER_BYTES..).unwrap_or_default();
-            let groups = std::iter::from_fn(|| take_group(&mut groups));
-            for mut group in groups.filter(|group| group.header.session != CONTROL_SESSION) {
-                while let Some(command) = take_item(&mut group.commands) {
-                    if matches(command) {
-                        return Some(true);
-                    }
-                    found = Some(false);
-                }
+        for command in entries.iter().flat_map(commands::of_entry) {
+            if matches(command) {
+                return Some(true);
             }
+            found = Some(false);
         }
     }
 }

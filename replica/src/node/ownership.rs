@@ -2,15 +2,15 @@
 //! versions (rules V6 and V7).
 
 use crate::identity::stored::StoredIdentity;
-use crate::identity::{ApplicationIdentity, ApplicationMismatch, MachineKind};
+use crate::identity::{ApplicationIdentity, ApplicationMismatch, MachineKind, commands};
 use crate::node::NodeError;
 use crate::node::parts::Running;
 use crate::options::NodeOptions;
 use crate::state::guard::guard_io;
 use crate::state::state_machine::AnyStateMachine;
 use bytes::Bytes;
-use quorate_consensus::{Configuration, Nanos, NodeId, PROTOCOL_NAMED_DATA};
-use quorate_pmem_log::{Durability, Log, LogError};
+use quorate_consensus::{Configuration, Nanos, NodeId, PROTOCOL_NAMED_DATA, Slot};
+use quorate_pmem_log::{Durability, Log, LogError, Recovered};
 
 /// The pause after the directory could not be updated, for example because the disk is full.
 const RETRY_DELAY: Nanos = Nanos::from_millis(10_000);
@@ -37,18 +37,32 @@ pub(crate) struct Ownership {
 
 impl Ownership {
     /// Fails if the directory names another application.
+    ///
+    /// A release with other types of commands gives up the log before its checkpoint, so that it
+    /// neither replays those nor sends them to a peer. It then names itself before it logs any.
     pub(crate) fn open(
-        log: &Log,
+        log: &mut Log,
+        recovered: &mut Recovered,
         options: &NodeOptions,
         machine: &dyn AnyStateMachine,
     ) -> Result<Self, NodeError> {
         let mut own = guard_io(|| Ok(machine.identity())).map_err(NodeError::StateMachine)?;
         own.shard = options.internal.shard;
+        own.check_usable()?;
 
         let medium = log.shared_medium();
-        let stored = StoredIdentity::read(&*medium)?;
-        if let Some(stored) = &stored {
-            stored.check(&own, &*medium)?;
+        let mut stored = StoredIdentity::read(&*medium)?;
+        let read = |first, bytes, out: &mut _| log.read(first, bytes, out);
+        let covered_through = || commands::covered_through(log.shared_medium(), recovered, read);
+        if let Some(stored) = &mut stored
+            && let Some(covered) = stored.check(&own, &*medium, covered_through)?
+        {
+            if covered > Slot::ZERO {
+                log.supersede_below(covered.next())?;
+                recovered.valid_from = recovered.valid_from.max(covered.next());
+            }
+            stored.application = own.clone();
+            stored.write(&*medium).map_err(NodeError::Directory)?;
         }
         Ok(Self { encoded: own.encode(), own, stored, followed: None, retry_at: Nanos(0) })
     }

@@ -77,8 +77,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     /// Adds the slot's events to the digest and to the store (rule F1).
     #[inline]
     pub(super) fn publish_events(&mut self, scope: &Scope, slot: Slot) {
-        let encode = |emitted: &[u8]| {
-            (checksum::of(emitted), encode_block(slot, emitted, &mut self.event_arena))
+        let encode = |emitted: &[u8], outlines: &[u8]| {
+            (checksum::of(emitted), encode_block(slot, emitted, outlines, &mut self.event_arena))
         };
         if let Some((checksum, block)) = scope.with_emitted(encode) {
             self.extend_digest(checksum);

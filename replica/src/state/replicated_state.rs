@@ -28,8 +28,8 @@ use quorate_consensus::batch::{
 use quorate_consensus::checksum;
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, PROTOCOL_NAMED_DATA, PROTOCOL_SESSIONS,
-    Payload, ReplyPayload, Slot, Stamp, Value, ValueKind, Versions, prng,
+    BootstrapRecord, Configuration, Configurations, PROTOCOL_CANONICAL, PROTOCOL_NAMED_DATA,
+    PROTOCOL_SESSIONS, Payload, ReplyPayload, Slot, Stamp, Value, ValueKind, Versions, prng,
 };
 use quorate_pmem_log::CheckpointId;
 use std::io;
@@ -347,6 +347,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             (self.time_ms, self.fraction_ns).max((stamp.ms, stamp.fraction_ns.unwrap_or(0)));
         let mode = if self.sessions.is_extended() { Mode::Record } else { Mode::Discard };
         let scope = Scope::enter(mode, self.fraction_ns);
+        scope.set_canonical(self.protocol >= PROTOCOL_CANONICAL);
         if has_advanced {
             self.sessions.advance(stamp.ms);
             let context = self.context(slot, stamp.ms);

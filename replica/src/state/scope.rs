@@ -31,6 +31,7 @@ pub(crate) enum Mode {
 struct Flags {
     mode: Cell<Mode>,
     fraction_ns: Cell<u32>,
+    is_canonical: Cell<bool>,
     /// How much of the batch's budget the effects so far have used.
     spent: Cell<usize>,
     has_requests: Cell<bool>,
@@ -41,15 +42,17 @@ impl Flags {
         Self {
             mode: Cell::new(Mode::Outside),
             fraction_ns: Cell::new(0),
+            is_canonical: Cell::new(true),
             spent: Cell::new(0),
             has_requests: Cell::new(false),
         }
     }
 
     fn swap(&self, other: &Self) {
-        let Self { mode, fraction_ns, spent, has_requests } = self;
+        let Self { mode, fraction_ns, is_canonical, spent, has_requests } = self;
         mode.swap(&other.mode);
         fraction_ns.swap(&other.fraction_ns);
+        is_canonical.swap(&other.is_canonical);
         spent.swap(&other.spent);
         has_requests.swap(&other.has_requests);
     }
@@ -60,6 +63,8 @@ struct Buffers {
     session: Option<SessionInfo>,
     /// The topic and the payload of each event, as items.
     emitted: BytesMut,
+    /// The outline of each event, as items. They count toward neither the digest nor the budget.
+    outlines: BytesMut,
     requests: Vec<SessionRequest>,
 }
 
@@ -105,8 +110,23 @@ impl Context {
     /// Panics in a query, and on another thread than the one that the replica has called, because
     /// the event would be lost. In a unit test, use [`Effects::capture`].
     pub fn emit(&self, topic: &str, payload: &[u8]) {
+        self.emit_with_outline(topic, payload, &[]);
+    }
+
+    /// Whether the slot follows the rules of [`quorate_consensus::PROTOCOL_CANONICAL`] (rule V10).
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_canonical(&self) -> bool {
+        FLAGS.with(|flags| flags.is_canonical.get())
+    }
+
+    /// Emits a typed event with a description of its type. That needs [`Self::is_canonical`].
+    #[doc(hidden)]
+    pub fn emit_with_outline(&self, topic: &str, payload: &[u8], outline: &[u8]) {
         if is_recording("emit") {
-            BUFFERS.with_borrow_mut(|Buffers { emitted, .. }| {
+            BUFFERS.with_borrow_mut(|Buffers { emitted, outlines, .. }| {
+                put_item(outlines, outline);
                 let before = emitted.len();
                 put_item(emitted, topic.as_bytes());
                 put_item(emitted, payload);
@@ -196,6 +216,12 @@ impl Scope {
         Self(())
     }
 
+    /// Sets what [`Context::is_canonical`] returns.
+    #[inline]
+    pub(crate) fn set_canonical(&self, is_canonical: bool) {
+        FLAGS.with(|flags| flags.is_canonical.set(is_canonical));
+    }
+
     /// Calls `apply` for the commands of a named session.
     pub(crate) fn with_session<R>(&self, session: SessionInfo, apply: impl FnOnce() -> R) -> R {
         struct Reset;
@@ -221,23 +247,26 @@ impl Scope {
         BUFFERS.with_borrow_mut(|buffers| std::mem::take(&mut buffers.requests))
     }
 
-    /// Calls `read` with this slot's events so far, if there are any. See [`pairs`].
+    /// Calls `read` with this slot's events so far and their outlines, if there are any. See
+    /// [`pairs`].
     #[inline]
-    pub(crate) fn with_emitted<R>(&self, read: impl FnOnce(&[u8]) -> R) -> Option<R> {
+    pub(crate) fn with_emitted<R>(&self, read: impl FnOnce(&[u8], &[u8]) -> R) -> Option<R> {
         if spent() == 0 {
             return None;
         }
-        BUFFERS.with_borrow(|it| (!it.emitted.is_empty()).then(|| read(&it.emitted)))
+        BUFFERS.with_borrow(|it| (!it.emitted.is_empty()).then(|| read(&it.emitted, &it.outlines)))
     }
 
     #[cold]
     fn clear(&self) {
         self.take_requests();
         FLAGS.with(|flags| flags.spent.set(0));
-        BUFFERS.with_borrow_mut(|Buffers { emitted, .. }| {
-            emitted.clear();
-            if emitted.capacity() > KEPT_BYTES_MAX {
-                *emitted = BytesMut::new();
+        BUFFERS.with_borrow_mut(|Buffers { emitted, outlines, .. }| {
+            for buffer in [emitted, outlines] {
+                buffer.clear();
+                if buffer.capacity() > KEPT_BYTES_MAX {
+                    *buffer = BytesMut::new();
+                }
             }
         });
     }
@@ -250,6 +279,7 @@ impl Drop for Scope {
         FLAGS.with(|flags| {
             flags.mode.set(Mode::Outside);
             flags.fraction_ns.set(0);
+            flags.is_canonical.set(true);
         });
         if spent() > 0 || self.has_requests() {
             self.clear();
@@ -289,7 +319,7 @@ impl Effects {
             Some(session) => scope.with_session(session.clone(), call),
             None => call(),
         };
-        let events = scope.with_emitted(decode_events).unwrap_or_default();
+        let events = scope.with_emitted(|it, _| decode_events(it)).unwrap_or_default();
         (result, Self { events, sessions: scope.take_requests() })
     }
 

@@ -269,7 +269,7 @@ fn rejection(reason: Reason) -> SubmitError {
 
         // These concern the request itself.
         NotApplied(_) | QueryFailed(_) | ReplyDropped | Malformed | Undecodable | Privileged
-        | InsideStateMachine
+        | InsideStateMachine | WrongType(_)
         // These only come from administrative requests and remote clients.
         | Members(_) | InProgress | AlreadyVoter(_) | VoterAbsent(_) | NotInitialized(_)
         | QuorumAtRisk { .. } | TimeNotReset | NotTransferred(_) | Trimmed { .. } | NotDiverged

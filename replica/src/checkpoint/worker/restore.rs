@@ -2,6 +2,7 @@
 
 use super::Worker;
 use crate::checkpoint::{Done, Job, Preamble, Purpose, read_preamble};
+use crate::identity::ApplicationMismatch;
 use crate::state::guard::guard_io;
 use crate::state::state_machine::AnyStateMachine;
 use crate::state::version::UnsupportedVersion;
@@ -81,7 +82,11 @@ impl Worker {
                     break;
                 }
                 // The checkpoint is intact, and a retry or the next start needs it.
-                Err(error) if is_fetched || self.purpose == Purpose::Restarts => {
+                Err(error)
+                    if is_fetched
+                        || self.purpose == Purpose::Restarts
+                        || error.get_ref().is_some_and(|it| it.is::<ApplicationMismatch>()) =>
+                {
                     result = Err(io::Error::other(format!(
                         "cannot restore the checkpoint at slot {slot}: {error}"
                     )));

@@ -67,8 +67,8 @@ impl Parts {
     pub(crate) fn open(
         options: NodeOptions,
         transport: Box<dyn Transport>,
-        log: Log,
-        recovered: Recovered,
+        mut log: Log,
+        mut recovered: Recovered,
         mut machine: Box<dyn AnyStateMachine>,
     ) -> Result<Self, NodeError> {
         options.internal.check_identity()?;
@@ -82,7 +82,7 @@ impl Parts {
         let waker = links.transport.waker();
         let mut capabilities =
             Capabilities::of(&*machine, &options.internal).map_err(NodeError::StateMachine)?;
-        let ownership = Ownership::open(&log, &options, &*machine)?;
+        let ownership = Ownership::open(&mut log, &mut recovered, &options, &*machine)?;
         capabilities.compare_by_default(ownership.kind());
         let supported = capabilities.has_checkpoints;
         let checkpoints =
