@@ -13,14 +13,22 @@ use std::net::TcpListener;
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter(u64);
 
+/// A later release can add variants without downtime.
+#[derive(Debug, Serialize, Deserialize)]
+enum Command {
+    Add(u64),
+}
+
 impl TypedStateMachine for Counter {
-    type Command = u64;
+    type Command = Command;
     type Reply = u64;
     type Query = ();
     type Answer = u64;
 
-    fn apply(&mut self, _: &TypedContext<Self>, number: u64) -> u64 {
-        self.0 += number;
+    fn apply(&mut self, _: &TypedContext<Self>, command: Command) -> u64 {
+        match command {
+            Command::Add(number) => self.0 += number,
+        }
         self.0
     }
 
@@ -49,7 +57,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Any replica accepts commands, and a linearizable read on any other one sees them.
     for (node, replica) in (1..).zip(&replicas) {
         replica.ready().wait()?;
-        let sum = TypedClient::<Counter>::from(replica.handle()).execute(&10).wait()?;
+        let sum =
+            TypedClient::<Counter>::from(replica.handle()).execute(&Command::Add(10)).wait()?;
         println!("added 10 through replica {node}, which makes {sum}");
     }
     let counter = TypedClient::<Counter>::from(replicas[0].handle());

@@ -7,14 +7,22 @@ use quorate::{Typed, TypedClient, TypedContext, TypedStateMachine};
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Counter(u64);
 
+/// A later release can add variants without downtime.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+enum Command {
+    Add(u64),
+}
+
 impl TypedStateMachine for Counter {
-    type Command = u64;
+    type Command = Command;
     type Reply = u64;
     type Query = ();
     type Answer = u64;
 
-    fn apply(&mut self, _: &TypedContext<Self>, add: u64) -> u64 {
-        self.0 = self.0.wrapping_add(add);
+    fn apply(&mut self, _: &TypedContext<Self>, command: Command) -> u64 {
+        match command {
+            Command::Add(number) => self.0 = self.0.wrapping_add(number),
+        }
         self.0
     }
     fn query(&self, _: &TypedContext<Self>, (): ()) -> u64 {
@@ -29,7 +37,7 @@ fn main() -> anyhow::Result<()> {
     // A reply means that a majority has the command on disk. `.await` works, too.
     let counter = TypedClient::<Counter>::from(replica.handle());
     loop {
-        match counter.execute(&1).wait() {
+        match counter.execute(&Command::Add(1)).wait() {
             Ok(sum) => println!("the sum is {sum}"),
             Err(error) => println!("{error}"),
         }
