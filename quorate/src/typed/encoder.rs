@@ -372,7 +372,7 @@ impl<'a> Serializer for &'a mut Encoder {
             map.encoder.fault.get_or_insert_with(|| {
                 format!(
                     "`{owner}` is written as a map of unknown length, as with \
-                     `#[serde(flatten)]`. Remove that attribute, and keep the inner value as a field"
+                     `#[serde(flatten)]`. Remove that attribute, and make the inner value a field"
                 )
             });
         }

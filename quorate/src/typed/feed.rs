@@ -89,9 +89,9 @@ impl<E: DeserializeOwned> TypedFeed<E> {
             Ok(payload) => Ok(Some(TypedEvent { position, payload })),
             Err(cause) => {
                 let text = format!(
-                    "cannot read the event at {position} as `{}`: {cause}. Subscribe with the type \
-                     that it was emitted as, or after that position. A field or variant that was \
-                     renamed needs `#[serde(alias)]`",
+                    "cannot read the event at {position} as `{}`. Subscribe with the type that it \
+                     was emitted as, or after that position, and give a renamed field or variant \
+                     `#[serde(alias)]`. Cause: {cause}",
                     std::any::type_name::<E>()
                 );
                 self.stuck = Some((before, text.clone()));

@@ -111,7 +111,9 @@ impl Mismatch {
     pub(super) fn for_subscriber(&self) -> String {
         match self.advice {
             "" => self.text.clone(),
-            advice => format!("{} (if it was emitted as this very type: {advice})", self.text),
+            advice => {
+                format!("{}. It may also have been emitted as this very type. {advice}", self.text)
+            }
         }
     }
 }
@@ -124,8 +126,8 @@ const SKIPPED_VARIANT: &str = "serde counts a variant with `#[serde(skip)]` or \
     `#[serde(skip_deserializing)]` when it writes, but not when it reads. Move that variant to \
     the end of its enum, and give it `#[serde(skip)]`";
 pub(super) const ONE_SIDED: &str = "Its `Serialize` and `Deserialize` must agree. Give \
-    `#[serde(serialize_with)]`, `#[serde(deserialize_with)]`, `#[serde(into)]`, `#[serde(from)]` or \
-    `#[serde(try_from)]` a counterpart that uses the same type, and remove `#[serde(untagged)]`";
+    `#[serde(serialize_with)]`, `#[serde(deserialize_with)]`, `#[serde(into)]`, `#[serde(from)]` \
+    or `#[serde(try_from)]` a counterpart that uses the same type, and remove `#[serde(untagged)]`";
 
 /// A [`Shape`] in the terms of outlines.
 #[derive(Debug)]

@@ -46,7 +46,8 @@ macro_rules! release {
 }
 
 release!(first, 1..=1, u64, { pub(super) balance: u64, fee: u64 }, { Balance, Limit });
-release!(more_queries, 1..=1, u64, { pub(super) balance: u64, #[serde(alias = "fee")] cost: u64 }, { Balance, Limit, Rate });
+release!(more_queries, 1..=1, u64, { pub(super) balance: u64, #[serde(alias = "fee")] cost: u64 },
+    { Balance, Limit, Rate });
 release!(other_queries, 1..=1, u64, { pub(super) balance: u64, fee: u64 }, { Limit, Balance });
 release!(careless_reply, 1..=1, u64, { fee: u64, pub(super) balance: u64 }, { Balance, Limit });
 release!(other_reply, 1..=2, u64, { fee: u64, pub(super) balance: u64 }, { Balance, Limit });

@@ -66,7 +66,8 @@ commands!(first, 1, { Deposit { amount: u64, to: u8 }, Audit });
 
 commands!(moved, 1, { Deposit { amount: u64, to: u8 }, Audit });
 commands!(renamed, 1, { Deposit { amount: u64, #[serde(rename = "to")] account: u8 }, Audit });
-commands!(aliased, 1, { Deposit { amount: u64, #[serde(alias = "to")] account: u8 }, #[serde(alias = "Audit")] Check });
+commands!(aliased, 1, { Deposit { amount: u64, #[serde(alias = "to")] account: u8 },
+    #[serde(alias = "Audit")] Check });
 commands!(extended, 2, { Deposit { amount: u64, to: u8 }, Audit, Close }, Close is new);
 state!(sorted_map, 1, { balance: u64, owners: std::collections::BTreeMap<String, Option<u8>> });
 

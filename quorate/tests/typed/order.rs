@@ -83,6 +83,7 @@ where
     [reply[1..].to_vec(), event.payload.to_vec()]
 }
 
+// Rule V10.
 #[test]
 fn hash_maps_are_sorted_in_replies_and_events() {
     let entries = || (0..300u32).map(|key| (key, 0..key as u8 % 5));

@@ -64,7 +64,7 @@ impl StoredIdentity {
     }
 
     /// Checks that `own` may use the directory. If its commands or replies have other types, it
-    /// must not use the log up to the returned slot, which comes from [`commands::covered_through`].
+    /// must not use the log up to the returned slot. See [`commands::covered_through`].
     pub(crate) fn check(
         &self,
         own: &ApplicationIdentity,
@@ -217,7 +217,7 @@ fn newest_checkpoint(log: &LogReader) -> Option<(Preamble, Vec<u8>)> {
     })
 }
 
-/// Checks the state in a checkpoint or a backup, given the identity in it and the first bytes of its state.
+/// Checks the state in a checkpoint or a backup, given its identity and the state's first bytes.
 pub(crate) fn check_image(
     application: Option<&[u8]>,
     prefix: &[u8],
