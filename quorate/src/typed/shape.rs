@@ -238,7 +238,7 @@ mod tests {
         #[derive(Deserialize)]
         enum State<T> {
             Empty,
-            Full { map: HashMap<String, (Option<Box<Id<T>>>, Vec<u8>)> },
+            Full { map: HashMap<String, Option<Box<Id<T>>>>, pair: (u8, Vec<u8>) },
         }
         #[derive(Deserialize)]
         struct Checked(#[serde(deserialize_with = "u8::deserialize")] u8);

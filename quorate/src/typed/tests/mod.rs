@@ -57,7 +57,7 @@ impl Generator {
                 self.collections += 1;
                 Type::Collection(collection, number, self.any_type(depth - 1).into())
             }
-            ..12 => {
+            6..12 => {
                 Type::Struct(self.name(), (0..count).map(|_| self.part(depth - 1, true)).collect())
             }
             _ => Type::Enum(
