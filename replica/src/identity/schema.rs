@@ -226,6 +226,12 @@ impl Comparison<'_> {
         match (old.newtype(), new.newtype()) {
             (Some(inner), None) => return self.nodes(inner, new_index, place),
             (None, Some(inner)) => return self.nodes(old_index, inner, place),
+            (Some(inner), Some(_)) if old.wraps(new, self.old) => {
+                return self.nodes(inner, new_index, place);
+            }
+            (Some(_), Some(inner)) if new.wraps(old, self.new) => {
+                return self.nodes(old_index, inner, place);
+            }
             _ => {}
         }
         if old.kind != new.kind && old.is_bytes(self.old) && new.is_bytes(self.new) {
@@ -314,6 +320,13 @@ impl ShapeNode {
     #[must_use]
     pub fn newtype(&self) -> Option<usize> {
         self.parts.first().filter(|_| self.kind == "newtype").map(|part| part.node)
+    }
+
+    /// Whether this newtype of `shape` is a further one around the newtype `other`.
+    fn wraps(&self, other: &Self, shape: &Shape) -> bool {
+        let inner = |node: &&ShapeNode| shape.0.get(node.newtype()?);
+        let mut chain = std::iter::successors(Some(self), inner).take(shape.0.len());
+        self.name != other.name && chain.any(|it| it.name == other.name)
     }
 
     /// Whether this is a string of bytes in `shape`, which is encoded like a list of them.

@@ -26,7 +26,8 @@ impl Generator {
     fn all(is_careless: bool) -> impl Iterator<Item = Self> {
         let first: u64 = std::env::var("QUORATE_SEED").map_or(0, |it| it.parse().unwrap());
         let count = std::env::var("QUORATE_TYPES").map_or(TYPES, |it| it.parse().unwrap());
-        (first..first + count).map(move |seed| {
+        // Seed 1131 removes the outer of two newtypes.
+        (first..first + count).chain([1131]).map(move |seed| {
             println!("seed {seed}");
             Self { random: Rng::with_seed(seed), collections: 0, is_careless }
         })
