@@ -31,6 +31,7 @@ impl TypedStateMachine for Old {
     type Query = ();
     type Answer = Self;
 
+    const APPLICATION_NAME: Option<&'static str> = Some("tokens");
     const COMPARES_STATES: bool = true;
 
     fn apply(&mut self, _: &TypedContext<Self>, OldCommand::Append(token): OldCommand) -> usize {
@@ -63,6 +64,7 @@ impl TypedStateMachine for New {
     type Answer = Self;
 
     const VERSIONS: RangeInclusive<u32> = 1..=2;
+    const APPLICATION_NAME: Option<&'static str> = Some("tokens");
     const COMPARES_STATES: bool = true;
 
     fn apply(&mut self, _: &TypedContext<Self>, command: NewCommand) -> usize {
