@@ -43,6 +43,8 @@ pub(crate) struct Process {
     pub(crate) epoch: u64,
     /// Start time.
     pub(crate) started_at: u64,
+    /// When it was first asked to stop.
+    pub(crate) stop_requested_at: Option<u64>,
     /// The promise recovered from its disk.
     pub(crate) restored: Ballot,
     /// State after its last turn.

@@ -258,6 +258,7 @@ impl World {
             spy,
             epoch,
             started_at,
+            stop_requested_at: None,
             restored,
             seen,
             log_follower: LogFollower::default(),

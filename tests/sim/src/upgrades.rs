@@ -18,9 +18,11 @@ use crate::run::{await_condition, converge_once};
 use crate::shape::MS;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::PROTOCOL_NEWEST;
-use quorate_replica::{Failure, Pending, UnsupportedVersion};
+use quorate_pmem_log::Durability;
+use quorate_replica::{Availability, Failure, NodeOptions, Pending, UnsupportedVersion};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 /// The release of the first rollout.
 const FIRST_TARGET: u32 = 2;
@@ -186,8 +188,36 @@ impl World {
     fn stop_cleanly(&mut self, node: usize) {
         self.log(|| format!("replica {} is asked to stop", node + 1));
         self.coverage.inject(Scenario::RollingUpgrade);
-        self.replicas[node].process.iter().for_each(|process| process.node.request_stop());
+        if let Some(process) = &mut self.replicas[node].process {
+            process.stop_requested_at.get_or_insert(self.now);
+            process.node.request_stop();
+        }
         self.wake(node);
+    }
+
+    /// Checks that a healthy replica which had the time leaves nothing to replay, and restarts it.
+    pub(crate) fn finish_stop(&mut self, node: usize) {
+        let Some(process) = &self.replicas[node].process else { return };
+        let status = process.node.status();
+        let checkpoints = &status.checkpoints;
+        let took = Duration::from_nanos(self.now - process.stop_requested_at.unwrap_or(0));
+        let is_possible = status.availability == Availability::Serving
+            && status.problem.is_none()
+            && status.durability != Durability::Volatile
+            && checkpoints.supported
+            && checkpoints.error.is_empty()
+            && checkpoints.receiving.is_none()
+            && !checkpoints.restoring
+            && took < NodeOptions::default().stop_timeout;
+        if is_possible && checkpoints.newest_slot < status.applied_slot {
+            let (newest, applied) = (checkpoints.newest_slot, status.applied_slot);
+            self.fail(format!(
+                "replica {} stopped cleanly at {applied:?}, but its checkpoint is at {newest:?}",
+                node + 1
+            ));
+        }
+        self.crash(node, Survival::Everything);
+        self.restart(node);
     }
 
     fn replace_release(&mut self, node: usize) {

@@ -374,8 +374,7 @@ impl World {
         }
 
         if self.replicas[node].process.as_ref().is_some_and(|it| it.node.is_ready_to_stop()) {
-            self.crash(node, Survival::Everything);
-            return self.restart(node);
+            return self.finish_stop(node);
         }
 
         self.exchange(node);
