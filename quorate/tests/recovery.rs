@@ -114,6 +114,17 @@ fn second_recovery_retires_the_first_cluster() {
     [2, 3].map(|node| site.start(node)).iter().for_each(assert_retires);
 }
 
+#[test]
+fn second_recovery_acknowledges_nothing() {
+    let site = Site::new();
+    let first = site.recover(2, SUCCESSOR);
+    first.handle().propose(b"first").wait().unwrap();
+
+    let second = site.recover(1, 78);
+    assert_eq!(second.handle().propose(b"second").wait(), Err(Failure::Rejected(Reason::Retired)));
+    assert_eq!(read(&first, Consistency::Linearizable).unwrap(), "first");
+}
+
 /// The operator replaces the old replicas one at a time.
 #[test]
 fn empty_replica_joins_the_new_cluster() {

@@ -27,7 +27,8 @@ impl Links {
         core.configurations().latest().names(peer) || self.watched(core).contains(&peer)
     }
 
-    fn watched(&self, core: &Paxos) -> &[NodeId] {
+    /// The contacts at which a second recovery may be running.
+    pub(crate) fn watched(&self, core: &Paxos) -> &[NodeId] {
         if core.configurations().latest().voters.len() == 1 { &self.watched } else { &[] }
     }
 

@@ -9,6 +9,7 @@
 
 use crate::client::outcome::Reason;
 use crate::node::parts::Running;
+use crate::options::nanos;
 use crate::status::Problem;
 use quorate_consensus::{BootstrapRecord, Lineage, Message, Nanos, NodeId};
 use quorate_pmem_log::SideFile;
@@ -31,6 +32,8 @@ pub(crate) struct Retirement {
     /// Whether a cluster was replaced, and the transport doesn't tell its replicas so.
     is_messenger: bool,
     announce_at: Nanos,
+    /// When a new recovery stops looking for an earlier one, and holds its first election.
+    search_ends_at: Option<Nanos>,
 }
 
 impl Retirement {
@@ -66,6 +69,22 @@ impl Running<'_> {
                 self.leave_quorum(&format!("cannot read the data directory ({error})"));
             }
         }
+    }
+
+    /// Whether this is a recovered cluster that has accepted nothing yet, and whose former members
+    /// may have been recovered too.
+    fn is_unused_recovery(&self) -> bool {
+        !self.parts.links.watched(self.core).is_empty()
+            && self.core.votes()
+            && self.inherited_slot().is_some_and(|inherited| self.core.last_slot() <= inherited)
+    }
+
+    /// Whether the first election must wait, so that a second recovery acknowledges no write before
+    /// it yields.
+    pub(crate) fn is_looking_for_sibling(&mut self) -> bool {
+        let now = self.parts.env.now();
+        let end = now + nanos(self.parts.env.options.election_timeout_max());
+        self.is_unused_recovery() && now < *self.parts.retirement.search_ends_at.get_or_insert(end)
     }
 
     /// What this replica tells others. Once it has retired, it speaks for the successor.
@@ -127,7 +146,13 @@ impl Running<'_> {
 
     /// Called when `peer` has said where its cluster comes from.
     pub(crate) fn on_lineage(&mut self, peer: NodeId, theirs: &Lineage) {
-        if theirs.supersedes(&self.lineage()) && self.parts.links.is_at_address(peer) {
+        let mut ours = self.lineage();
+        if self.is_unused_recovery() {
+            // Our first election is yet to come. The others aren't told so, since two unused
+            // recoveries would then both retire.
+            ours.round = u64::MAX;
+        }
+        if theirs.supersedes(&ours) && self.parts.links.is_at_address(peer) {
             self.on_successor_found(peer, theirs.cluster);
         }
     }

@@ -430,7 +430,7 @@ impl Parts {
             // Publish this before failing requests, since a caller may check it to decide whether
             // to redirect its client.
             self.env.shared.publish_availability(availability);
-            if is_outage && seen.has_cluster {
+            if is_outage && seen.has_cluster && !self.shutdown.has_ended_service() {
                 tracing::warn!(
                     "this replica is unavailable because it cannot commit writes; see its status \
                      for the cause"

@@ -43,7 +43,7 @@ pub(crate) struct Process {
     pub(crate) epoch: u64,
     /// Start time.
     pub(crate) started_at: u64,
-    /// When it was first asked to stop.
+    /// When it was asked to stop, if it was serving at that time.
     pub(crate) stop_requested_at: Option<u64>,
     /// The promise recovered from its disk.
     pub(crate) restored: Ballot,

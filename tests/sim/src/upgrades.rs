@@ -19,7 +19,7 @@ use crate::shape::MS;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::PROTOCOL_NEWEST;
 use quorate_pmem_log::Durability;
-use quorate_replica::{Availability, Failure, NodeOptions, Pending, UnsupportedVersion};
+use quorate_replica::{Availability, Failure, NodeOptions, Pending, Problem, UnsupportedVersion};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -189,7 +189,9 @@ impl World {
         self.log(|| format!("replica {} is asked to stop", node + 1));
         self.coverage.inject(Scenario::RollingUpgrade);
         if let Some(process) = &mut self.replicas[node].process {
-            process.stop_requested_at.get_or_insert(self.now);
+            if process.node.status().availability == Availability::Serving {
+                process.stop_requested_at.get_or_insert(self.now);
+            }
             process.node.request_stop();
         }
         self.wake(node);
@@ -200,15 +202,16 @@ impl World {
         let Some(process) = &self.replicas[node].process else { return };
         let status = process.node.status();
         let checkpoints = &status.checkpoints;
-        let took = Duration::from_nanos(self.now - process.stop_requested_at.unwrap_or(0));
-        let is_possible = status.availability == Availability::Serving
-            && status.problem.is_none()
-            && status.durability != Durability::Volatile
-            && checkpoints.supported
-            && checkpoints.error.is_empty()
-            && checkpoints.receiving.is_none()
-            && !checkpoints.restoring
-            && took < NodeOptions::default().stop_timeout;
+        let took = process.stop_requested_at.map(|at| Duration::from_nanos(self.now - at));
+        // The stop itself causes these two problems.
+        let is_possible =
+            matches!(status.problem, None | Some(Problem::NoReply { .. } | Problem::NoLeader))
+                && status.durability != Durability::Volatile
+                && checkpoints.supported
+                && checkpoints.error.is_empty()
+                && checkpoints.receiving.is_none()
+                && !checkpoints.restoring
+                && took.is_some_and(|took| took < NodeOptions::default().stop_timeout);
         if is_possible && checkpoints.newest_slot < status.applied_slot {
             let (newest, applied) = (checkpoints.newest_slot, status.applied_slot);
             self.fail(format!(

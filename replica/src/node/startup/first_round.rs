@@ -14,7 +14,7 @@ use quorate_consensus::{FirstRound, Slot};
 
 impl Running<'_> {
     /// The last slot that the cluster has inherited, if it was recovered or restored.
-    fn inherited_slot(&self) -> Option<Slot> {
+    pub(crate) fn inherited_slot(&self) -> Option<Slot> {
         // A recovery commits one more slot than it keeps.
         let recovered = self.record.recovered_from.map(|lost| lost.last.next());
         recovered.max(self.record.origin.map(|origin| origin.slot))
@@ -31,6 +31,8 @@ impl Running<'_> {
         let round = if self.core.commit_slot() > inherited {
             // A quorum has promised the ballot of this cluster's first leader.
             FirstRound::Any
+        } else if self.is_looking_for_sibling() {
+            FirstRound::Unknown
         } else if self.core.applied_slot() >= inherited && self.parts.time.has_majority() {
             let stamp_ms = self.parts.application.summary().time_ms;
             FirstRound::Above(self.parts.time.at(self.parts.env.now()).max(stamp_ms))

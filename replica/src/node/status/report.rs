@@ -223,7 +223,10 @@ impl Node {
         }
         self.parts.check_vitals(&status);
         if self.parts.metrics.problem != status.problem {
-            log_change(self.parts.metrics.problem.as_ref(), status.problem.as_ref());
+            // A replica that has stopped serving on request has no outage to warn of.
+            if !self.parts.shutdown.has_ended_service() {
+                log_change(self.parts.metrics.problem.as_ref(), status.problem.as_ref());
+            }
             self.parts.metrics.problem.clone_from(&status.problem);
             // The availability follows from the problem (rule S16), so a quiescent replica must not
             // fall asleep before its checks have seen the new one.
