@@ -10,7 +10,7 @@
 //! but by *sort keys*, which compare as a derived `Ord` does. In a state we also sort the maps
 //! whose keys have another `Ord`. In a message we don't, because its reader may rely on that order.
 
-use super::order::{Order, SortKeys, has_derived_order, terminate};
+use super::order::{Order, SortKeys, has_derived_order, is_list_iterator, source_name, terminate};
 use super::outline::{Token, name_hash};
 use postcard::ser_flavors::Flavor;
 use serde::de::value::Error;
@@ -108,6 +108,18 @@ impl Encoder {
     }
 
     #[inline]
+    fn put_bytes(&mut self, token: Token, value: &[u8]) -> Result {
+        self.note(token);
+        self.put_number(value.len(), &[])?;
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(value);
+        if self.purpose == Purpose::SortKey {
+            terminate(&mut self.bytes, start);
+        }
+        Ok(())
+    }
+
+    #[inline]
     fn put_variant(&mut self, index: u32, name: &str) -> Result {
         self.note_name(Token::Variant, name);
         if self.has_outline {
@@ -136,8 +148,7 @@ impl Encoder {
     /// type that they are sorted by.
     #[inline]
     fn begin(&mut self, length: usize, source: &str, key: &str) -> Result<Collection<'_>> {
-        let is_list = source.starts_with("&alloc::vec::Vec<") || source.starts_with("&[");
-        let sorts = !is_list && length != 1 && self.should_sort(source, key);
+        let sorts = !is_list_iterator(source) && length != 1 && self.should_sort(source, key);
         let start = self.bytes.len();
         self.put_number(length, &[])?;
         self.note(Token::Sequence);
@@ -264,19 +275,12 @@ impl<'a> Serializer for &'a mut Encoder {
 
     #[inline]
     fn serialize_str(self, value: &str) -> Result {
-        self.serialize_bytes(value.as_bytes())
+        self.put_bytes(Token::Text, value.as_bytes())
     }
 
     #[inline]
     fn serialize_bytes(self, value: &[u8]) -> Result {
-        self.note(Token::Bytes);
-        self.put_number(value.len(), &[])?;
-        let start = self.bytes.len();
-        self.bytes.extend_from_slice(value);
-        if self.purpose == Purpose::SortKey {
-            terminate(&mut self.bytes, start);
-        }
-        Ok(())
+        self.put_bytes(Token::Bytes, value)
     }
 
     #[inline]
@@ -382,7 +386,7 @@ impl<'a> Serializer for &'a mut Encoder {
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
         let mut elements = elements.into_iter();
         let mut list =
-            self.begin(elements.size_hint().0, type_name::<I>(), type_name::<I::Item>())?;
+            self.begin(elements.size_hint().0, source_name::<I>(), type_name::<I::Item>())?;
         if type_name::<I::Item>() == type_name::<&u8>() && list.first_key.is_none() {
             // Without a check for each byte, this compiles to one copy.
             let byte = |it: I::Item| postcard::serialize_with_flavor(&it, Byte(0)).unwrap_or(0);
@@ -400,7 +404,7 @@ impl<'a> Serializer for &'a mut Encoder {
         I: IntoIterator<Item = (K, V)>,
     {
         let mut entries = entries.into_iter();
-        let mut map = self.begin(entries.size_hint().0, type_name::<I>(), type_name::<K>())?;
+        let mut map = self.begin(entries.size_hint().0, source_name::<I>(), type_name::<K>())?;
         entries.try_for_each(|it| ser::SerializeMap::serialize_entry(&mut map, &it.0, &it.1))?;
         map.finish()
     }

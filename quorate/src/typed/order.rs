@@ -5,6 +5,7 @@
 //! keeps its order, since sorting it could change its meaning. So does a `BinaryHeap`, whose layout
 //! decides which of two equal elements is popped first.
 
+use std::any::type_name;
 use std::ops::Range;
 
 /// What determines the order in which a collection yields its elements.
@@ -47,7 +48,26 @@ fn last_segment(path: &str) -> &str {
 }
 
 fn keeps_insertion_order(name: &str) -> bool {
-    ["Index", "Linked", "Ordered", "ListOrdered"].iter().any(|it| name.starts_with(it))
+    ["Index", "Linked", "Ordered", "ListOrdered", "Lru"].iter().any(|it| name.starts_with(it))
+}
+
+/// Whether `name` is the iterator of one of the standard library's lists.
+#[inline]
+pub(super) fn is_list_iterator(name: &str) -> bool {
+    name.starts_with("core::slice::")
+        || name.starts_with("alloc::vec::into_iter::")
+        || name.starts_with("alloc::collections::vec_deque::iter::")
+        || name.starts_with("alloc::collections::linked_list::Iter")
+}
+
+/// The type name that tells the order of `I`. A standard iterator is better evidence than the name
+/// that the application has given its collection.
+#[inline]
+pub(super) fn source_name<I: IntoIterator>() -> &'static str {
+    let iterator = type_name::<I::IntoIter>();
+    let is_standard =
+        is_list_iterator(iterator) || iterator.starts_with("std::collections::hash::");
+    if is_standard { iterator } else { type_name::<I>() }
 }
 
 impl Order {

@@ -27,7 +27,6 @@ pub(super) enum Token {
     Signed = 5,
     F32 = 6,
     F64 = 7,
-    /// Also text.
     Bytes = 8,
     None = 9,
     Some = 10,
@@ -37,14 +36,16 @@ pub(super) enum Token {
     Variant = 14,
     /// The value could not be encoded, and the rest of the outline says why.
     Unreadable = 15,
+    /// It can be read as bytes. Bytes that happen to be UTF-8, such as a UUID's, are not text.
+    Text = 16,
 }
 
 impl Token {
-    const ALL: [Self; 16] = {
+    const ALL: [Self; 17] = {
         use Token::*;
         [
             End, Bool, U8, I8, Unsigned, Signed, F32, F64, Bytes, None, Some, Sequence, Fields,
-            Name, Variant, Unreadable,
+            Name, Variant, Unreadable, Text,
         ]
     };
 
@@ -59,7 +60,8 @@ impl Token {
             "i16" | "i32" | "i64" | "i128" => Self::Signed,
             "f32" => Self::F32,
             "f64" => Self::F64,
-            "char" | "string" | "bytes" => Self::Bytes,
+            "char" | "string" => Self::Text,
+            "bytes" => Self::Bytes,
             "option" => Self::Some,
             "sequence" | "map" => Self::Sequence,
             "enum" => Self::Variant,
@@ -76,7 +78,8 @@ impl Token {
             Self::Signed => "a signed integer",
             Self::F32 => "an f32",
             Self::F64 => "an f64",
-            Self::Bytes => "text or bytes",
+            Self::Bytes => "bytes",
+            Self::Text => "text",
             Self::None | Self::Some => "an option",
             Self::Sequence => "a collection",
             Self::Fields => "a struct, tuple or unit",
@@ -112,7 +115,10 @@ impl Mismatch {
         match self.advice {
             "" => self.text.clone(),
             advice => {
-                format!("{}. It may also have been emitted as this very type. {advice}", self.text)
+                format!(
+                    "{}. The rest only applies if it was emitted as this very type. {advice}",
+                    self.text
+                )
             }
         }
     }
@@ -127,7 +133,8 @@ const SKIPPED_VARIANT: &str = "serde counts a variant with `#[serde(skip)]` or \
     the end of its enum, and give it `#[serde(skip)]`";
 pub(super) const ONE_SIDED: &str = "Its `Serialize` and `Deserialize` must agree. Give \
     `#[serde(serialize_with)]`, `#[serde(deserialize_with)]`, `#[serde(into)]`, `#[serde(from)]` \
-    or `#[serde(try_from)]` a counterpart that uses the same type, and remove `#[serde(untagged)]`";
+    or `#[serde(try_from)]` a counterpart that uses the same type, and remove `#[serde(untagged)]`. \
+    Sort a list that is made from a hash map or set";
 
 /// A [`Shape`] in the terms of outlines.
 #[derive(Debug)]
@@ -260,7 +267,9 @@ impl<'a> Walk<'a> {
                 Ok(())
             }
             // A list of bytes is encoded like a string of them.
-            (Token::Bytes, Token::Sequence) if !node.is_map && part(0).token == Some(Token::U8) => {
+            (Token::Bytes | Token::Text, Token::Sequence)
+                if !node.is_map && part(0).token == Some(Token::U8) =>
+            {
                 Ok(())
             }
             (Token::Sequence, Token::Bytes) => {
@@ -270,6 +279,7 @@ impl<'a> Walk<'a> {
                 }
                 differs(Token::Sequence, read.noun(), place)
             }
+            (Token::Text, Token::Bytes) => Ok(()),
             (written, _) if written == read => Ok(()),
             (written, _) => differs(written, read.noun(), place),
         }

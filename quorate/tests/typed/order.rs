@@ -127,3 +127,44 @@ fn restore_refuses_another_value() {
     // Earlier releases of Quorate didn't sort it.
     restore(HashSet::<u8>::new(), &[3, 1, 2]).unwrap();
 }
+
+/// A collection that serde only sees through its iterator.
+struct Wrapper<T>(T);
+struct RecentHashSet(Vec<u8>);
+
+impl<'a> IntoIterator for &'a RecentHashSet {
+    type Item = &'a u8;
+    type IntoIter = std::slice::Iter<'a, u8>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.iter()
+    }
+}
+
+impl<'a> IntoIterator for &'a Wrapper<HashSet<u8>> {
+    type Item = &'a u8;
+    type IntoIter = std::collections::hash_set::Iter<'a, u8>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.0.iter()
+    }
+}
+
+impl Serialize for RecentHashSet {
+    fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_seq(self)
+    }
+}
+
+impl Serialize for Wrapper<HashSet<u8>> {
+    fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_seq(self)
+    }
+}
+
+#[test]
+fn iterator_overrules_the_name_of_a_collection() {
+    assert_eq!(typed::encode(&RecentHashSet(vec![3, 1, 2])).unwrap(), [3, 3, 1, 2]);
+    let sorted: Vec<u8> = [50].into_iter().chain(0..50).collect();
+    assert_eq!(typed::encode(&Wrapper((0..50).collect::<HashSet<u8>>())).unwrap(), sorted);
+}

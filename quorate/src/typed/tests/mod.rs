@@ -198,6 +198,15 @@ fn read_event(of: &Type, (payload, outline): &(Vec<u8>, Vec<u8>)) -> Result<Valu
     Reader::new::<Selected>().read_event(payload, outline).map(|it: Selected| it.0)
 }
 
+#[test]
+fn bytes_are_not_read_as_text() {
+    let error = Encoder::with(|encoder| {
+        encoder.put(c"AAAA").unwrap();
+        Reader::new::<String>().read_event::<String>(&encoder.bytes, &encoder.outline)
+    });
+    assert!(error.unwrap_err().contains("written as bytes, but read as text"));
+}
+
 /// A release with commands of this type.
 fn release(of: &Type, version: u32) -> ApplicationIdentity {
     of.select();
