@@ -265,7 +265,11 @@ fn small_log(options: &mut NodeOptions) {
 #[test]
 #[ignore = "slow"]
 fn a_replica_catches_up_with_one_checkpoint_however_much_is_written_meanwhile() {
-    let cluster = Cluster::new(7, small_log);
+    // Otherwise the restart would begin with restoring the stop's own checkpoint.
+    let cluster = Cluster::new(7, |options| {
+        small_log(options);
+        options.stop_timeout = Duration::ZERO;
+    });
     let mut replicas: Vec<_> =
         (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     write(&replicas[0].handle(), 0, 1);
@@ -375,7 +379,8 @@ fn corrupt(directory: &Path, slot: Slot) {
 #[test]
 #[ignore = "slow"]
 fn corrupt_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
-    let cluster = Cluster::new(4, |_| {});
+    // A stop's checkpoint would displace the ones that this test corrupts.
+    let cluster = Cluster::new(4, |options| options.stop_timeout = Duration::ZERO);
     let mut replicas: Vec<_> =
         (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let mut taken = Vec::new();
