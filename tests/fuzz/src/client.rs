@@ -97,7 +97,7 @@ pub fn client_replies(data: &[u8]) {
 
 fn welcome() -> ReplicaMessage {
     let mut welcome = ReplicaMessage::Welcome {
-        version: 3,
+        version: 4,
         node: NodeId(1),
         leader: Some(NodeId(1)),
         command_bytes_max: 1_000,
