@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// Sends typed requests to a [`Typed`] state machine.
+/// Sends typed requests to a [`Typed`](super::Typed) state machine.
 ///
 /// Create one with `from`, either from the [`Handle`] of a replica in this process or from a
 /// [`Client`](crate::Client) that is connected to a remote cluster.
