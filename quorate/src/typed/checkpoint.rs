@@ -18,10 +18,11 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Write};
 
-/// The format of a checksum of the canonical encoding. 0 and the odd numbers mean other digests.
+/// The format tag for a digest of the canonical encoding. Other digests use 0 and the odd numbers.
 const CANONICAL_FORMAT: u32 = 2;
 
-/// The states whose default `from_checkpoint` has run, as it does when a replica starts.
+/// The state types known to use the default `from_checkpoint`. A type is added when that method
+/// first runs, which happens when a replica starts.
 static UNCONVERTED: Mutex<BTreeSet<TypeId>> = Mutex::new(BTreeSet::new());
 
 /// A type's shape, and why it cannot be used.
@@ -121,7 +122,7 @@ pub(super) fn stored_types<M: TypedStateMachine>(state: &M, version: u32) -> Vec
     let image = guard(|| state.clone().to_checkpoint(version)).ok().and_then(Result::ok);
     let calls = guard(|| state_of::<M>(&image.unwrap_or_default(), version).1).unwrap_or_default();
     let inspect = |call: Decoded| {
-        // We can only encode the state's own type, and so learn more about it.
+        // Only `M` is known to implement `Serialize`, which allows a fuller inspection.
         let is_own = call.type_name == type_name::<M>();
         let (shape, fault) = if is_own { message::inspect::<M>(None) } else { (call.inspect)() };
         (shape, fault.map(|fault| format!("the state type `{}`: {fault}", call.type_name)))
@@ -186,7 +187,8 @@ pub(super) fn restore<M: TypedStateMachine>(image: &[u8], version: u32) -> io::R
         return Ok(state);
     }
 
-    // Earlier releases of Quorate wrote hash maps unsorted, so we can only count their bytes.
+    // Earlier releases of Quorate wrote hash maps unsorted, so if the encoder sorted anything, we
+    // also accept an image with the same byte histogram.
     let Encoder { bytes, has_sorted, .. } = canonical(&state, false)?;
     let is_same = |bytes: &[u8]| bytes == image || has_sorted && counts(bytes) == counts(image);
     if is_same(&bytes) || is_same(&state.clone().to_checkpoint(version)?) {
@@ -211,9 +213,9 @@ fn counts(bytes: &[u8]) -> [usize; 256] {
 
 /// Returns the format and the checksum of `state` under the active `version`.
 ///
-/// Two releases may hold the state in different types, and only agree on their checkpoints. But an
-/// application's own encoding need not be canonical, so for that we encode the state that it
-/// restores, and compare it only within one release.
+/// Two releases may use different state types, so we checksum the checkpoint image. An image that
+/// didn't come from [`encode`] may not be canonical. In that case we restore it and checksum the
+/// state's canonical encoding, which is only comparable within one release.
 pub(super) fn digest<M: TypedStateMachine>(state: M, version: u32) -> io::Result<(u32, u64)> {
     let (image, encoded) = image_of(state, version)?;
     if let Some(Encoded { checksum, .. }) = encoded {

@@ -21,7 +21,7 @@ use std::mem;
 
 type Result<T = ()> = std::result::Result<T, Error>;
 
-/// A thread doesn't keep larger buffers for its next message.
+/// The largest total buffer capacity at which a thread keeps its encoder for reuse.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
@@ -43,7 +43,8 @@ pub(super) struct Encoder {
     pub(super) bytes: Vec<u8>,
     pub(super) outline: Vec<u8>,
     pub(super) has_outline: bool,
-    /// Why no type can read `bytes`. We go on, because they still identify the value.
+    /// The reason `bytes` cannot be decoded, if any. Encoding continues after a fault, because the
+    /// bytes still identify the value.
     pub(super) fault: Option<String>,
     /// Whether postcard's own serializer may list the same elements in another order.
     pub(super) has_sorted: bool,
@@ -417,7 +418,7 @@ pub(super) struct Collection<'a> {
     header: std::ops::Range<usize>,
     announced: usize,
     count: usize,
-    /// The number of its first sort key, if it is sorted.
+    /// The index of its first key in `keys.starts`, or `None` if we don't sort it.
     first_key: Option<usize>,
     /// Where the previous element's outline is.
     last_outline: std::ops::Range<usize>,

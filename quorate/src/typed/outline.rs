@@ -36,7 +36,8 @@ pub(super) enum Token {
     Variant = 14,
     /// The value could not be encoded, and the rest of the outline says why.
     Unreadable = 15,
-    /// It can be read as bytes. Bytes that happen to be UTF-8, such as a UUID's, are not text.
+    /// A string or char. Text may be read as bytes, but bytes (such as a UUID's) may not be read as
+    /// text, even if they happen to be valid UTF-8.
     Text = 16,
 }
 
@@ -105,7 +106,8 @@ pub(super) struct Mismatch {
     pub(super) text: String,
     /// What usually causes this if one type has both written and read the value, and the remedy.
     pub(super) advice: &'static str,
-    /// Whether the value may be misread even if what is read has the same encoding.
+    /// Whether a field was skipped. A round trip then proves nothing, because a misread value may
+    /// encode to the same bytes.
     pub(super) is_certain: bool,
 }
 
