@@ -366,7 +366,8 @@ impl Paxos {
         self.catch_up.resume_catch_up(&mut self.state);
     }
 
-    /// Reports that the log has failed permanently. This replica stops voting and leading.
+    /// Reports that the log has failed, or was closed for good. This replica stops voting and
+    /// leading. The caller knows the cause, and should log it.
     pub fn on_log_failure(&mut self) {
         if self.state.eligibility.log_failed {
             return;
@@ -376,7 +377,7 @@ impl Paxos {
         self.state.eligibility.state_intact = false;
         self.state.outbox.on_log_failure();
         if !matches!(self.state.role, Role::Follower) {
-            self.transitions().step_down("its log failed");
+            self.transitions().step_down("it has stopped voting");
         }
         self.state.peers.mark_rows_due();
     }
