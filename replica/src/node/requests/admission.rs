@@ -376,15 +376,17 @@ impl Running<'_> {
             None => node == self.core.node() && self.core.durable_slot() >= slot,
         });
 
-        // A replica that is catching up cannot store the slot yet, even if it lacks only a few.
-        // Nor can one that has stopped taking or fetching records until a slow state machine has
-        // applied its backlog. That is no fault, so the request must keep waiting.
+        // A replica that is catching up cannot store the slot yet, even if it lacks only a few. It
+        // only says so while it fetches, not while the leader sends it the backlog. Nor can one
+        // that has stopped taking or fetching records until a slow state machine has applied its
+        // backlog. That is no fault, so the request must keep waiting.
         let awaits_state_machine = |flags: RowFlags| {
             flags.has(RowFlags::OCCUPIED) && (flags.has(RowFlags::FULL) || !is_unfit(flags))
         };
         if let Err(ReconfigurationError::NotReady { node }) = tested
             && let Some((row, _)) = self.core.peer_row(node)
-            && (row.flags.has(RowFlags::CATCHING_UP)
+            && (clients.disk_test.is_approaching(node, row.accepted_slot, slot)
+                || row.flags.has(RowFlags::CATCHING_UP)
                 || awaits_state_machine(row.flags)
                 || row.commit_slot.next() < self.core.log_first())
         {

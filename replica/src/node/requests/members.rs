@@ -13,6 +13,7 @@ use quorate_consensus::ReconfigurationError;
 use quorate_consensus::{
     Address, Change, Configuration, ConfigurationError, Member, MemberChange, Nanos, NodeId, Slot,
 };
+use std::collections::BTreeMap;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 /// The time between retries.
@@ -127,6 +128,8 @@ pub(crate) struct DiskTest {
     asked_at: Nanos,
     /// Like `begun`, but for the configuration's first test.
     first: Option<(u64, Slot)>,
+    /// The last slot that each new voter had stored when it was last asked about.
+    stored: BTreeMap<NodeId, Slot>,
 }
 
 impl DiskTest {
@@ -142,6 +145,12 @@ impl DiskTest {
     pub(crate) fn slot_to_apply(&mut self, configuration: u64, slot: Slot) -> Slot {
         self.first.take_if(|(id, _)| *id != configuration);
         self.first.get_or_insert((configuration, slot)).1
+    }
+
+    /// Records that `node` has stored the slots up to `stored`. Returns whether it has come closer
+    /// to `slot` since the last call, and has yet to reach it.
+    pub(crate) fn is_approaching(&mut self, node: NodeId, stored: Slot, slot: Slot) -> bool {
+        self.stored.insert(node, stored).is_some_and(|before| before < stored && stored < slot)
     }
 
     /// Checks that the new voters of `next`, and a quorum of all its voters, have that slot.
@@ -380,6 +389,15 @@ mod tests {
         let mut slot = |id, last, ms| test.slot(id, Slot(last), Nanos::from_millis(ms)).0;
         assert_eq!([slot(1, 10, 0), slot(1, 20, 1_500), slot(1, 30, 3_000)], [11; 3]);
         assert_eq!([slot(2, 40, 3_100), slot(2, 50, 9_000)], [41, 51]);
+    }
+
+    /// A request waits for as long as this holds, so it must end for a disk that hangs, and for a
+    /// replica that has the slot but is refused for another reason.
+    #[test]
+    fn only_progress_counts_as_approaching() {
+        let mut test = DiskTest::default();
+        let is_approaching = |stored| test.is_approaching(NodeId(4), Slot(stored), Slot(10));
+        assert_eq!([3, 5, 5, 9, 12].map(is_approaching), [false, true, false, true, false]);
     }
 
     #[test]
