@@ -44,3 +44,11 @@ fn a_pop_that_does_not_block_is_withdrawn_with_its_client() {
 fn a_replica_whose_disk_hangs_does_not_take_its_clients_back() {
     run(830211099638..830211099639);
 }
+
+/// Regression: a follower's disk kept hanging after its outage, so that the next outage left no
+/// majority.
+#[test]
+#[ignore = "slow"]
+fn hung_disk_recovers_with_its_outage() {
+    run(91000114..91000115);
+}

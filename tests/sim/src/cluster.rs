@@ -29,7 +29,7 @@ pub enum Outage {
     Mute,
     /// What its peers send to it is lost.
     Deaf,
-    /// Syncs on its disk never complete.
+    /// Syncs on its disk only complete when the outage ends.
     HungDisk,
     /// Its process is stopped.
     Pause,
@@ -110,22 +110,26 @@ impl Cluster {
     /// Begins an outage of `node`.
     pub fn inject(&mut self, outage: Outage, node: usize, duration: Duration) {
         let world = &mut self.0;
+        let until = world.now + duration.as_nanos() as u64;
+        let replica = &mut world.replicas[node];
         let node = Victim::Node(node);
-        let nanos = duration.as_nanos() as u64;
         let partition = |shape| Fault::Partition { scenario: Scenario::LeaderIsolated, shape };
         let fault = match outage {
             Outage::Crash => Fault::Crash { node, survival: Survival::Subset },
             Outage::CutOff => partition(Partition::Isolate { node, sends: true, receives: true }),
             Outage::Mute => partition(Partition::Isolate { node, sends: true, receives: false }),
             Outage::Deaf => partition(Partition::Isolate { node, sends: false, receives: true }),
-            Outage::HungDisk => Fault::Stall { node, extra: nanos },
+            Outage::HungDisk => {
+                // A `Fault::Stall` delays each step by the same time, so it outlasts its end.
+                replica.hung_until = until;
+                return;
+            }
             Outage::Pause => Fault::Pause { node, stale: false },
         };
 
-        let index =
-            world.faults.add(PlannedFault { at: world.now, until: world.now + nanos, fault });
+        let index = world.faults.add(PlannedFault { at: world.now, until, fault });
         world.begin_fault(index);
-        world.queue.schedule(world.now + nanos, WorldEvent::End(index));
+        world.queue.schedule(until, WorldEvent::End(index));
     }
 
     /// The hash of all events so far.

@@ -71,6 +71,8 @@ pub(crate) struct Replica {
     pub(crate) slow: u64,
     /// Additional time of its syncs.
     pub(crate) stall: u64,
+    /// No sync or checkpoint step that begins before this time makes progress until then.
+    pub(crate) hung_until: u64,
     /// Offset of its wall clock, in milliseconds.
     pub(crate) wall_off_ms: i64,
     /// Whether its wall clock was ever set.
@@ -136,6 +138,7 @@ impl Replica {
             paused: false,
             slow: 1,
             stall: 0,
+            hung_until: 0,
             wall_off_ms: shape.skews_ms[index] as i64,
             clock_jumped: false,
             step_at: u64::MAX,

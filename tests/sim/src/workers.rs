@@ -7,6 +7,11 @@ use crate::random::Random;
 use crate::shape::Shape;
 
 impl Replica {
+    /// How much longer a step that begins at `now` takes because of faults.
+    fn disk_delay(&self, now: u64) -> u64 {
+        self.stall + self.hung_until.saturating_sub(now)
+    }
+
     /// Schedules the next step of the sync thread, if there is work.
     pub(crate) fn schedule_sync(
         &mut self,
@@ -18,7 +23,7 @@ impl Replica {
         if !shape.profile.sync_thread {
             return;
         }
-        let wait = random.exponential(shape.sync_mean) + self.stall;
+        let wait = random.exponential(shape.sync_mean) + self.disk_delay(now);
         let Some(process) = &mut self.process else { return };
         if process.syncing || !process.steps.is_due() {
             return;
@@ -38,7 +43,7 @@ impl Replica {
         random: &mut Random,
         queue: &mut EventQueue,
     ) {
-        let wait = random.exponential(2 * shape.sync_mean) + self.stall;
+        let wait = random.exponential(2 * shape.sync_mean) + self.disk_delay(now);
         let Replica { process: Some(process), callbacks, .. } = self else {
             return;
         };
