@@ -1,23 +1,21 @@
 //! Command-line arguments. The doc comments in this file are the `--help` text.
 
-use crate::config::location::CONFIG_VARIABLE;
-use crate::config::{Followers, TimerConfig, TransportKind, choices};
+use crate::config::{TransportKind, choices};
 use crate::duration::parse_timeout;
-use crate::point_in_time;
 use crate::setup::{CA_DAYS, Host, Name, Service};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
-use quorate::replay::Target;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A linearizable, durable key-value store that speaks the Redis protocol.
+/// Set up and operate clusters that use Quorate's state machine replication over RDMA, shared memory
+/// or TCP: your own service, or the included store for Redis clients.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, propagate_version = true)]
-pub struct Cli {
+pub struct Cli<C: Subcommand> {
     /// The subcommand.
     #[command(subcommand)]
-    pub command: Command,
+    pub command: C,
     /// Log level (error, warn, info, debug, trace) or a filter like `quorate_replica=debug`.
     #[arg(long, global = true, default_value = "info", value_name = "FILTER")]
     pub log: String,
@@ -35,26 +33,18 @@ pub enum LogFormat {
     Json,
 }
 
-/// The subcommands.
+/// The subcommands that work the same for every application.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a local cluster, one process per replica.
-    ///
-    /// Exits with code 1 if all replicas fail.
-    Cluster(ClusterArgs),
     /// Generate the configuration and credentials for a secure cluster.
     ///
     /// Writes one directory per host, containing a configuration file, a TLS certificate, the
-    /// replicas' shared secret and the users `admin` and `app`. Copy the files to /etc/quorate on
-    /// that host, or run the replica straight from the directory.
+    /// replicas' shared secret and the clients' credentials. Copy the files to /etc/quorate on that
+    /// host, or run the replica straight from the directory.
     ///
     /// Run the command again to add or remove hosts, or to renew certificates. It never replaces an
     /// existing key or password, and it does not contact the hosts.
     Setup(SetupArgs),
-    /// Run one replica.
-    ///
-    /// Exits with code 0 when stopped by a signal, and with 2 if the replica fails or cannot start.
-    Serve(ServeArgs),
     /// Initialize a new cluster. Run this once, after starting all replicas.
     ///
     /// Every member must be running, with a data directory that is empty or restored from a backup.
@@ -81,20 +71,6 @@ pub enum Command {
     Member(MemberCommand),
     /// Take a checkpoint now, and wait until it is durable.
     Checkpoint(CheckpointArgs),
-    /// Back up a running cluster to a file.
-    ///
-    /// The backup contains every write that was acknowledged before the command started. The
-    /// cluster keeps serving requests during the backup.
-    Backup(BackupArgs),
-    /// Create a new cluster from a backup, or from a Redis or Valkey RDB file.
-    ///
-    /// For a local cluster of three replicas, run `quorate restore FILE --dir DIR` and then
-    /// `quorate cluster --dir DIR`.
-    ///
-    /// For one replica per host, empty every replica's data directory and run
-    /// `quorate restore FILE --config CONFIG` for one replica, or for all of them. Then start all
-    /// replicas and run `quorate init`.
-    Restore(RestoreArgs),
     /// Repair a replica whose state has diverged from the majority, by copying a peer's state.
     ///
     /// The replica keeps running and voting. It accepts this command only if its status reports
@@ -102,7 +78,7 @@ pub enum Command {
     Rebuild(RebuildArgs),
     /// Move the cluster's replicated time back after a majority of the host clocks ran ahead.
     ///
-    /// Correct the clocks first. Every key keeps its remaining time to live. It is safe to run this
+    /// Correct the clocks first. Every timer keeps its remaining time. It is safe to run this
     /// command more than once.
     ResetTime(ClusterAddressArgs),
     /// Finish an upgrade by activating the new release's commands and formats.
@@ -113,12 +89,6 @@ pub enum Command {
     /// Inspect, verify or export a replica's log, or skip a slot in it.
     #[command(subcommand)]
     Log(LogCommand),
-    /// Reconstruct an earlier state from a replica's log, and optionally save it as a backup.
-    ///
-    /// To undo a command, find its position with `quorate log inspect DIR --command NAME`, run
-    /// `quorate replay DIR --before POSITION --export FILE`, and then `quorate restore FILE`.
-    /// Replay only reads the directory, so the replica can keep running.
-    Replay(ReplayArgs),
     /// Recover from permanent quorum loss by starting a new cluster from one surviving replica.
     ///
     /// Without --accept-loss this is a dry run: it prints which writes may be lost, changes nothing
@@ -160,62 +130,6 @@ pub enum Command {
     },
 }
 
-/// `quorate cluster`
-#[derive(Clone, Debug, Args)]
-pub struct ClusterArgs {
-    /// Number of replicas [default: 3, or the existing cluster's setting].
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
-    pub replicas: Option<u16>,
-    /// Data directory. If it already contains a cluster, that cluster is restarted [default: a
-    /// subdirectory of your user data directory].
-    #[arg(long, value_name = "DIR")]
-    pub dir: Option<PathBuf>,
-    /// Client port of replica 1. Each further replica uses the next port. A replica's peer port is
-    /// its client port plus 100, and its metrics port is its client port plus 200 [default: 7000,
-    /// or the existing cluster's setting].
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65_000))]
-    pub base_port: Option<u16>,
-    /// Which failures an acknowledged write survives. With `file` or `dax` (which needs persistent
-    /// memory), it survives a power failure. With `emulated`, it survives a crash of all replica
-    /// processes. With `memory`, it only survives the loss of a minority of them [default: `file`,
-    /// or the existing cluster's setting].
-    #[arg(long, value_name = "BACKEND")]
-    pub storage_backend: Option<quorate::options::StorageBackend>,
-    /// Transport between replicas.
-    #[arg(long, value_parser = choices::transport(), default_value = "tcp")]
-    pub transport: TransportKind,
-    /// How followers acknowledge writes to the leader (unstable).
-    #[arg(long, value_parser = choices::followers(), default_value = "active")]
-    pub followers: Followers,
-    /// Heartbeat and election timers.
-    #[arg(long, value_enum, default_value_t)]
-    pub timers: Timers,
-}
-
-/// Presets for the heartbeat and election timers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
-pub enum Timers {
-    /// The same defaults as in a configuration file. Suitable for any network and for busy hosts.
-    #[default]
-    Default,
-    /// Heartbeat every 4 ms and an election timeout of 16 to 32 ms. Only for hosts that never pause
-    /// that long.
-    Fast,
-}
-
-impl Timers {
-    /// The `[timers]` settings for this preset.
-    #[must_use]
-    pub fn config(self) -> TimerConfig {
-        let mut timers = TimerConfig::default();
-        if let Self::Fast = self {
-            timers.heartbeat = Some(Duration::from_millis(4));
-            timers.election_timeout = Some(Duration::from_millis(16));
-        }
-        timers
-    }
-}
-
 /// `quorate setup`
 #[derive(Debug, Args)]
 pub struct SetupArgs {
@@ -248,18 +162,6 @@ pub struct SetupArgs {
     #[arg(long, value_name = "N", default_value_t = 730,
           value_parser = clap::value_parser!(u16).range(1..=i64::from(CA_DAYS)))]
     pub days: u16,
-}
-
-/// `quorate serve`
-#[derive(Debug, Args)]
-pub struct ServeArgs {
-    /// Configuration file (TOML); see docs/reference/configuration.md.
-    #[arg(long, value_name = "FILE", env = CONFIG_VARIABLE)]
-    pub config: PathBuf,
-    /// Exit when standard input closes. A parent process uses this so that its replicas exit with
-    /// it.
-    #[arg(long, hide = true)]
-    pub stop_with_stdin: bool,
 }
 
 /// `quorate config`
@@ -296,7 +198,7 @@ pub struct ClusterAddressArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     pub config: Option<PathBuf>,
     /// Connect to the local cluster in this directory [default: the same directory as
-    /// `quorate cluster`].
+    /// the server's `quorate cluster`].
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// File with the secret of the replicas' admin ports [default: the one in the configuration
@@ -440,7 +342,10 @@ pub struct CheckpointArgs {
     pub credentials: CredentialArgs,
 }
 
-/// `quorate backup`
+/// Back up a running cluster to a file.
+///
+/// The backup contains every write that was acknowledged before the command started. The
+/// cluster keeps serving requests during the backup.
 #[derive(Debug, Args)]
 #[command(allow_missing_positional = true)]
 pub struct BackupArgs {
@@ -451,46 +356,24 @@ pub struct BackupArgs {
     /// older backup of the same cluster, and only once the new backup is complete.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Write an RDB file that Valkey and Redis 7.0 or later can load. With this option, the command
-    /// holds the whole data set in memory.
-    #[arg(long)]
-    pub rdb: bool,
-    /// The server that will load the RDB file. Only needed if the export fails and asks for it.
-    #[arg(long, value_name = "SERVER", requires = "rdb")]
-    pub rdb_for: Option<RdbReader>,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
 }
 
-/// The servers that encode some streams differently.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum RdbReader {
-    /// Redis 7.0.
-    Redis7,
-    /// Valkey 9.1, and also Redis 8.8.
-    Valkey9,
-}
-
-/// `quorate restore`
+/// Create a new cluster from a backup.
+///
+/// Empty every replica's data directory, and run this for one replica, or for all of them. Then
+/// start all replicas and run `quorate init`.
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("target").required(true)))]
 pub struct RestoreArgs {
-    /// Backup or RDB file to restore, or `-` for standard input.
+    /// Backup to restore, or `-` for standard input.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Create a local cluster of three replicas in this directory, for `quorate cluster`.
-    #[arg(long, value_name = "DIR", group = "target")]
-    pub dir: Option<PathBuf>,
     /// Restore into the data directory of the replica that this file configures. Can be repeated if
     /// several replicas run on this host.
-    #[arg(long, value_name = "CONFIG", group = "target")]
+    #[arg(long, value_name = "CONFIG", required = true)]
     pub config: Vec<PathBuf>,
-    /// When importing an RDB file, skip records that Quorate does not support, such as functions
-    /// and module data, or the incremental files of an append-only directory. Without this option,
-    /// the command lists what it would skip and imports nothing.
-    #[arg(long)]
-    pub skip_unsupported: bool,
 }
 
 /// `quorate member`
@@ -671,38 +554,6 @@ pub struct InspectArgs {
     /// `quorate replay --before`. Also finds them inside transactions and scripts.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub command: Vec<String>,
-}
-
-/// `quorate replay`
-#[derive(Debug, Args)]
-pub struct ReplayArgs {
-    /// Data directory of a replica, including its checkpoints.
-    #[arg(value_name = "DIR")]
-    pub directory: PathBuf,
-    /// Replay up to and including this slot (log position), or up to this time. A time must include
-    /// its time zone, as in 2027-01-31T14:05:00Z [default: the last slot known to be committed, or
-    /// the end of the log with --export or --merge].
-    #[arg(long, value_name = "SLOT|TIME", value_parser = point_in_time::parse_slot_or_time)]
-    pub to: Option<Target>,
-    /// Stop just before the command at this position, which `quorate log inspect` prints as
-    /// SLOT.NUMBER.
-    #[arg(long, value_name = "POSITION", conflicts_with = "to",
-          value_parser = point_in_time::parse_position)]
-    pub before: Option<Target>,
-    /// Print the state digest after each slot. Diff the output of two replicas to find where they
-    /// diverge.
-    #[arg(long)]
-    pub slots: bool,
-    /// Save the state to this file as a backup for `quorate restore`. Use `-` for standard output.
-    #[arg(long, value_name = "FILE")]
-    pub export: Option<PathBuf>,
-    /// Also use the log entries in another stopped replica's directory, or in a copy of it. An
-    /// export of the newest state needs at least half of the voters' directories. Can be repeated.
-    #[arg(long, value_name = "DIR", conflicts_with = "before")]
-    pub merge: Vec<PathBuf>,
-    /// Export the newest state even if the other replicas may have acknowledged later writes.
-    #[arg(long, requires = "export")]
-    pub accept_loss: bool,
 }
 
 /// `quorate recover`

@@ -6,11 +6,12 @@ use crate::backup_file::{Destination, Output, Tee};
 use crate::output::quantity;
 use crate::point_in_time::format_time;
 use crate::progress::{Progress, format_size};
+use crate::server::Server;
 use anyhow::{Context, Result, bail};
+use quorate::Bytes;
 use quorate::admin::{BackupPart, Request};
 use quorate::backup::{self, Source};
 use quorate::status::RoleName;
-use quorate::{ApplicationIdentity, Bytes};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -25,7 +26,7 @@ pub trait Format {
     /// If the backup is incomplete or corrupt, or cannot be written.
     fn write(
         &self,
-        application: &ApplicationIdentity,
+        application: &str,
         input: impl Read,
         output: &mut Output<'_>,
     ) -> Result<Summary>;
@@ -44,12 +45,7 @@ pub trait Format {
 pub struct Verbatim;
 
 impl Format for Verbatim {
-    fn write(
-        &self,
-        _: &ApplicationIdentity,
-        input: impl Read,
-        output: &mut Output<'_>,
-    ) -> Result<Summary> {
+    fn write(&self, _: &str, input: impl Read, output: &mut Output<'_>) -> Result<Summary> {
         let mut input = Tee { input, output }.take(u64::MAX);
         let source = backup::verify(&mut input)?;
         Ok(Summary { source, keys: None, bytes: u64::MAX - input.limit() })
@@ -61,15 +57,15 @@ impl Format for Verbatim {
 /// # Errors
 /// If no replica delivers a backup or the file cannot be written. In that case no file is created,
 /// and an existing one is left unchanged.
-pub fn run(args: &BackupArgs, format: &impl Format) -> Result<ExitCode> {
+pub fn run(args: &BackupArgs, server: &dyn Server, format: &impl Format) -> Result<ExitCode> {
     let started = Instant::now();
-    let cluster = cluster(args)?;
+    let cluster = cluster(args, server)?;
     let destination = Destination::of(&args.file)
         .with_context(|| format!("cannot write {}", args.file.display()))?;
     let mut messages = destination.messages();
     let fetched = destination.write(
         |path, new| format.check_replacement(path, new),
-        |file| fetch_from_any(&cluster, format, file),
+        |file| fetch_from_any(&cluster, server, format, file),
     );
 
     let (address, summary) =
@@ -111,7 +107,7 @@ impl std::fmt::Display for Summary {
 }
 
 /// The replicas to try, in order.
-fn cluster(args: &BackupArgs) -> Result<Cluster> {
+fn cluster(args: &BackupArgs, server: &dyn Server) -> Result<Cluster> {
     // Without this check, `quorate backup HOST:PORT` would back up the default cluster into a file
     // called `HOST:PORT`.
     let name = args.file.to_string_lossy();
@@ -128,7 +124,7 @@ fn cluster(args: &BackupArgs) -> Result<Cluster> {
     }
 
     let positional = args.replicas.iter().flat_map(|list| list.split(',')).map(String::from);
-    let mut cluster = Cluster::select(&args.cluster, &positional.collect::<Vec<_>>())?;
+    let mut cluster = Cluster::select(&args.cluster, &positional.collect::<Vec<_>>(), server)?;
     if cluster.addresses.len() > 1 {
         // Prefer a healthy follower, since a checkpoint competes with the log for the disk.
         let mut polls = cluster.poll();
@@ -146,12 +142,13 @@ fn cluster(args: &BackupArgs) -> Result<Cluster> {
 /// Tries the replicas in order. Returns the one that delivered the backup.
 fn fetch_from_any<'a>(
     cluster: &'a Cluster,
+    server: &dyn Server,
     format: &impl Format,
     output: &mut Output<'_>,
 ) -> Result<(&'a str, Summary)> {
     let addresses = &cluster.addresses;
     for (number, address) in (1..).zip(addresses) {
-        match fetch(cluster, address, format, output) {
+        match fetch(cluster, address, server, format, output) {
             Ok(fetched) => return Ok((address, fetched)),
             Err(error) if number < addresses.len() && output.reset() => {
                 tracing::warn!("{error:#}; trying the next replica");
@@ -188,6 +185,7 @@ fn fetch_from_any<'a>(
 fn fetch(
     cluster: &Cluster,
     address: &str,
+    server: &dyn Server,
     format: &impl Format,
     output: &mut Output<'_>,
 ) -> Result<Summary> {
@@ -200,8 +198,13 @@ fn fetch(
     })?;
     let mut input = Blocks { parts, rest: Bytes::new(), progress: Progress::new("received") };
     let mut start = Vec::new();
-    let copied = match backup::identify(Tee { input: &mut input, output: &mut start }) {
-        Ok((_, application)) => format.write(&application, start.as_slice().chain(input), output),
+    let copied = match backup::identify(
+        Tee { input: &mut input, output: &mut start },
+        server.machine().as_deref(),
+    ) {
+        Ok((_, application)) => {
+            format.write(application.name(), start.as_slice().chain(input), output)
+        }
         Err(error) => Err(error.into()),
     };
     // A failure to write the file is not the replica's fault.

@@ -1,7 +1,7 @@
 //! Writes a backup to a file or a stream, without ever losing an existing backup.
 
 use anyhow::{Context, Result, bail};
-use quorate_resp::files;
+use quorate::files;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read, Seek, Write};
 use std::os::fd::AsFd;

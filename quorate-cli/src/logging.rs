@@ -12,7 +12,6 @@ mod filter;
 use crate::arguments::LogFormat;
 use crate::output::{escape, escape_in_json};
 use anyhow::{Context, Result, anyhow};
-use quorate_resp::{AUDIT_TARGET, LogFilter};
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::panic::PanicHookInfo;
@@ -27,6 +26,9 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, fmt, reload};
+
+/// The target of the server's audit log, which a client cannot turn off.
+pub const AUDIT_TARGET: &str = "quorate_resp::audit";
 
 /// Maximum number of queued lines.
 const QUEUE_LINES: usize = 4096;
@@ -120,20 +122,26 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
     }
 }
 
+/// The filter that decides which events the process logs.
 #[derive(Debug)]
-struct Filter {
+pub struct Filter {
     text: Mutex<String>,
     targets: reload::Handle<Targets, Registry>,
     /// Whether the filter at startup included the audit log. A client must not turn that off.
     is_audited: bool,
 }
 
-impl LogFilter for Filter {
-    fn get(&self) -> String {
+impl Filter {
+    /// Returns the filter in the form in which it was set.
+    pub fn get(&self) -> String {
         self.text.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set(&self, filter: &str) -> Result<(), String> {
+    /// Replaces the filter.
+    ///
+    /// # Errors
+    /// If the filter is malformed or can match nothing, says what it should look like.
+    pub fn set(&self, filter: &str) -> Result<(), String> {
         let mut targets = filter::parse(filter)?;
         if self.is_audited {
             targets = targets.with_target(AUDIT_TARGET, Level::INFO);
@@ -149,8 +157,8 @@ impl LogFilter for Filter {
 
 /// The process's log filter, once logging has started.
 #[must_use]
-pub fn filter() -> Option<&'static dyn LogFilter> {
-    FILTER.get().map(|filter| filter as &dyn LogFilter)
+pub fn filter() -> Option<&'static Filter> {
+    FILTER.get()
 }
 
 /// Starts logging to standard error.

@@ -2,12 +2,12 @@
 
 use crate::arguments::Cli;
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use clap::{Arg, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, Command, CommandFactory, FromArgMatches, Subcommand};
 use quorate::config::resolve_path;
 use std::any::TypeId;
 use std::path::{Path, PathBuf};
 
-impl Cli {
+impl<C: Subcommand> Cli<C> {
     /// Parses the command line, or exits. This also refuses a path that the shell has not expanded,
     /// as in `--dir=~/data`.
     #[must_use]
@@ -33,15 +33,17 @@ fn checking_paths(command: Command) -> Command {
 mod tests {
     use super::*;
 
+    type Cli = super::Cli<crate::arguments::Command>;
+
     #[test]
     fn shell_paths_are_refused() {
         let parse =
             |line: &str| checking_paths(Cli::command()).try_get_matches_from(line.split(' '));
         for line in [
             "quorate setup --dir=~/x localhost",
-            "quorate backup $HOME/x",
+            "quorate log verify $HOME/x",
             "quorate config check ~/x",
-            "quorate replay data --export=~/x",
+            "quorate recover --config=~/x",
         ] {
             assert!(parse(line).unwrap_err().to_string().contains("only a shell"), "{line}");
             Cli::from_arg_matches(&parse(&line.replace(['~', '$'], "./~")).unwrap()).unwrap();

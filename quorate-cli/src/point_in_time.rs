@@ -41,14 +41,22 @@ pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-pub(crate) fn parse_slot_or_time(text: &str) -> Result<Target, String> {
+/// Parses `--to`.
+///
+/// # Errors
+/// Says what a time must look like.
+pub fn parse_slot_or_time(text: &str) -> Result<Target, String> {
     match text.parse() {
         Ok(slot) => Ok(Target::Slot(Slot(slot))),
         Err(_) => parse_time(text, &TimeZone::system()).map(Target::Time),
     }
 }
 
-pub(crate) fn parse_position(text: &str) -> Result<Target, &'static str> {
+/// Parses `SLOT.NUMBER`.
+///
+/// # Errors
+/// Says what a position must look like.
+pub fn parse_position(text: &str) -> Result<Target, &'static str> {
     let (slot, number) = text.split_once('.').unwrap_or((text, "1"));
     match (slot.parse(), number.parse()) {
         (Ok(slot @ 1..), Ok(number @ 1..)) => Ok(Target::Before { slot: Slot(slot), number }),

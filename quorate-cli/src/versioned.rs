@@ -9,18 +9,18 @@ use std::path::Path;
 use toml::Table;
 
 /// The key that holds a file's version.
-pub(crate) const KEY: &str = "version";
+pub const KEY: &str = "version";
 
 /// Converts a file from one version to the next. The first in a list converts from version 1.
-pub(crate) type Migration = fn(&mut Table);
+pub type Migration = fn(&mut Table);
 
 /// The version that a file has after all of `migrations`.
-pub(crate) fn newest(migrations: &[Migration]) -> i64 {
+pub fn newest(migrations: &[Migration]) -> i64 {
     migrations.len() as i64 + 1
 }
 
 /// Parses `text` from the file at `path`. If it is malformed, the error ends with `advice`.
-pub(crate) fn parse<T: DeserializeOwned>(
+pub fn parse<T: DeserializeOwned>(
     path: &Path,
     text: &str,
     migrations: &[Migration],

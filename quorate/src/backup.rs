@@ -41,8 +41,11 @@ pub fn verify_with(
 /// # Errors
 /// Fails if reading from `backup` fails, or if its start is truncated or corrupt.
 #[doc(hidden)]
-pub fn identify(backup: impl Read) -> io::Result<(Source, ApplicationIdentity)> {
-    let (source, application) = quorate_replica::identify_backup(backup)?;
+pub fn identify(
+    backup: impl Read,
+    candidate: Option<&dyn AnyStateMachine>,
+) -> io::Result<(Source, ApplicationIdentity)> {
+    let (source, application) = quorate_replica::identify_backup(backup, candidate)?;
     Ok((Source::of(source), application))
 }
 

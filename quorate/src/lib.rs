@@ -165,6 +165,7 @@ mod builder;
 pub mod config;
 #[cfg(feature = "tokio")]
 mod executor;
+pub mod files;
 #[cfg(feature = "client")]
 #[doc(hidden)]
 pub mod hosting;
@@ -192,8 +193,8 @@ pub use bytes::{Bytes, BytesMut};
 pub use quorate_consensus::{NodeId, Slot};
 pub use quorate_replica::{
     AnyStateMachine, AnyView, CheckpointView, CommandFilter, Consistency, Context, Describer,
-    Effects, Failure, Handle, Pending, PendingReplies, PendingWithSlot, Position, Reason,
-    StateMachine, View,
+    Effects, ExecutionHooks, Failure, Handle, Pending, PendingReplies, PendingWithSlot, Position,
+    Reason, StateMachine, View,
 };
 #[doc(hidden)]
 pub use quorate_replica::{ApplicationIdentity, MachineKind, escape, is_unprintable, random};
@@ -254,9 +255,9 @@ pub mod status {
     pub use quorate_pmem_log::LogStatistics;
     pub use quorate_replica::{
         ApplicationProblem, Availability, BUCKET_BOUNDS, Buckets, CheckpointStatus, ClientTraffic,
-        Counters, EVIDENCE_TIMEOUT, Latencies, Notification, PeerStatus, Problem, Quantiles,
-        Report, ServiceInfo, Severity, SnapshotTransfer, Stage, StageLatency, Status, Subscription,
-        Verdict,
+        Copies, Counters, EVIDENCE_TIMEOUT, Latencies, Notification, PeerStatus, Problem,
+        Quantiles, Report, ServiceInfo, Severity, SnapshotTransfer, Stage, StageLatency, Status,
+        Subscription, Verdict,
     };
 }
 

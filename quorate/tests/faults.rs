@@ -6,7 +6,8 @@ use quorate::durable::{
 use quorate::options::StorageBackend;
 use quorate::{
     AnyStateMachine, AnyView, Builder, Bytes, BytesMut, CheckpointView, Client, CommandFilter,
-    Consistency, Context, Failure, Handle, Reason, Replica, StartError, StateMachine,
+    Consistency, Context, ExecutionHooks, Failure, Handle, Reason, Replica, StartError,
+    StateMachine,
 };
 use quorate_rig::until;
 use std::io::{self, Cursor, Read};
@@ -118,18 +119,28 @@ impl AnyStateMachine for Extended {
         &mut self.0
     }
 
+    fn hooks(&self) -> Option<&dyn ExecutionHooks> {
+        Some(&self.0)
+    }
+
+    fn hooks_mut(&mut self) -> Option<&mut dyn ExecutionHooks> {
+        Some(&mut self.0)
+    }
+}
+
+impl ExecutionHooks for Faulty {
     fn unresolved_commands(&self) -> Option<CommandFilter> {
-        self.0.call("unresolved_commands").unwrap();
+        self.call("unresolved_commands").unwrap();
         Some(|command| command[0] == b'a')
     }
 
     fn resolve(&mut self, _: &Context, _: &[&[u8]], _: usize) -> Vec<Option<Bytes>> {
-        self.0.call("resolve").unwrap();
+        self.call("resolve").unwrap();
         Vec::new()
     }
 
     fn prefetch(&self, _: &[&[u8]]) {
-        self.0.call("prefetch").unwrap();
+        self.call("prefetch").unwrap();
     }
 }
 

@@ -92,6 +92,7 @@ pub use state::callback::Callback;
 pub use state::durable::{Durable, DurableStateMachine, Snapshot, Syncer};
 pub use state::files::{ReceivedFiles, SnapshotFile, pack_files, unpack_files};
 pub use state::guard::{Fault, guard, may_block};
+pub use state::hooks::ExecutionHooks;
 pub use state::scope::{Effects, SessionRequest};
 pub use state::state_machine::{
     AnyStateMachine, AnyView, CommandFilter, Context, Describer, REPLY_BYTES_MAX, StateMachine,
@@ -102,8 +103,8 @@ pub use status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};
 pub use status::{
-    ApplicationProblem, Availability, CheckpointStatus, CheckpointTaken, ClientTraffic, Counters,
-    EVIDENCE_TIMEOUT, Latencies, PeerStatus, Problem, Report, ServiceInfo, Severity,
+    ApplicationProblem, Availability, CheckpointStatus, CheckpointTaken, ClientTraffic, Copies,
+    Counters, EVIDENCE_TIMEOUT, Latencies, PeerStatus, Problem, Report, ServiceInfo, Severity,
     SnapshotTransfer, Status, Verdict,
 };
 pub use text::{escape, is_unprintable};

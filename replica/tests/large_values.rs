@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::put_item;
-use quorate_replica::{AnyStateMachine, Commands, Context, StateMachine};
+use quorate_replica::{AnyStateMachine, Commands, Context, ExecutionHooks, StateMachine};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 use std::sync::{Arc, Mutex};
@@ -43,8 +43,18 @@ impl AnyStateMachine for Sharing {
         &mut self.0
     }
 
+    fn hooks(&self) -> Option<&dyn ExecutionHooks> {
+        Some(&self.0)
+    }
+
+    fn hooks_mut(&mut self) -> Option<&mut dyn ExecutionHooks> {
+        Some(&mut self.0)
+    }
+}
+
+impl ExecutionHooks for SharingMachine {
     fn apply_shared(&mut self, _: &Context, command: Bytes, _: &mut BytesMut) -> Duration {
-        self.0.0.lock().unwrap().push(command);
+        self.0.lock().unwrap().push(command);
         Duration::ZERO
     }
 }

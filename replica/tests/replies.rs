@@ -4,7 +4,7 @@
 use bytes::BytesMut;
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::{put_item, take_item};
-use quorate_replica::{AnyStateMachine, Consistency, Context, StateMachine};
+use quorate_replica::{AnyStateMachine, Consistency, Context, ExecutionHooks, StateMachine};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 use std::time::Duration;
@@ -43,13 +43,23 @@ impl AnyStateMachine for Metered {
         &mut self.0
     }
 
+    fn hooks(&self) -> Option<&dyn ExecutionHooks> {
+        Some(&self.0)
+    }
+
+    fn hooks_mut(&mut self) -> Option<&mut dyn ExecutionHooks> {
+        Some(&mut self.0)
+    }
+}
+
+impl ExecutionHooks for Counter {
     fn apply_metered(
         &mut self,
         context: &Context,
         command: &[u8],
         reply: &mut BytesMut,
     ) -> Duration {
-        self.0.apply(context, command, reply);
+        self.apply(context, command, reply);
         Duration::from_millis(if command == b"slow" { 15 } else { 0 })
     }
 

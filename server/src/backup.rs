@@ -1,15 +1,16 @@
 //! What `quorate backup` knows about the server's data: its number of keys, and its form as an RDB
 //! file. The command itself is [`quorate_cli::backup`].
 
+use crate::RedisServer;
+use crate::arguments::{BackupArgs, RdbReader};
 use anyhow::{Result, bail};
+use quorate::Slot;
 use quorate::backup;
 use quorate::backup::CheckpointId;
-use quorate::{ApplicationIdentity, Slot};
-use quorate_cli::arguments::{BackupArgs, RdbReader};
 use quorate_cli::backup::{Format, Summary, Verbatim};
 use quorate_cli::backup_file::{Output, Tee};
 use quorate_cli::point_in_time::now_ms;
-use quorate_machine::KvMachine;
+use quorate_machine::{KvMachine, NAME};
 use quorate_store::{CheckpointError, Limits, Store, rdb};
 use std::fs::File;
 use std::io::{self, Read};
@@ -22,8 +23,8 @@ use std::process::ExitCode;
 /// See [`quorate_cli::backup::run`].
 pub fn run(args: &BackupArgs) -> Result<ExitCode> {
     match args.rdb {
-        true => quorate_cli::backup::run(args, &Rdb(args.rdb_for)),
-        false => quorate_cli::backup::run(args, &WithKeyCount),
+        true => quorate_cli::backup::run(&args.general, &RedisServer, &Rdb(args.rdb_for)),
+        false => quorate_cli::backup::run(&args.general, &RedisServer, &WithKeyCount),
     }
 }
 
@@ -33,11 +34,11 @@ struct WithKeyCount;
 impl Format for WithKeyCount {
     fn write(
         &self,
-        application: &ApplicationIdentity,
+        application: &str,
         input: impl Read,
         output: &mut Output<'_>,
     ) -> Result<Summary> {
-        match application.is_server() {
+        match application == NAME {
             true => Ok(summarize(Tee { input, output })?),
             false => Verbatim.write(application, input, output),
         }
@@ -50,16 +51,16 @@ struct Rdb(Option<RdbReader>);
 impl Format for Rdb {
     fn write(
         &self,
-        application: &ApplicationIdentity,
+        application: &str,
         input: impl Read,
         output: &mut Output<'_>,
     ) -> Result<Summary> {
-        if !application.is_server() {
+        if application != NAME {
             // Another replica would deliver the same data.
             output.has_failed = true;
             bail!(
                 "--rdb only works for the Redis server, and this cluster runs `{}`",
-                application.name()
+                quorate_cli::output::escape(application)
             );
         }
         convert(input, self.0, output)

@@ -3,8 +3,8 @@
 use crate::process::Ports;
 use quorate::options::StorageBackend;
 use quorate::{BytesMut, Context, Replica, StateMachine};
-use quorate_cli::config::OnFollower;
 use quorate_resp::{Backend, Freshness, SubmitError};
+use quorate_server::config::OnFollower;
 use quorate_server::node::backend::ReplicaBackend;
 use std::path::Path;
 use std::sync::Arc;

@@ -26,7 +26,7 @@ fn redirect(address: &str) -> Option<String> {
 fn transfer_until_redirected(leader: &str, follower: &str, others: &str) {
     let ask = format!("{others},{leader}");
     wait("a redirect to the new leader", PATIENCE, || {
-        let report = quorate_cli::admin::status(leader).ok()?;
+        let report = quorate_server::admin::status(leader).ok()?;
         if report.role != RoleName::Leader {
             quorate(&["transfer", "--to", &report.node.to_string(), "--addr", &ask]);
         }
@@ -38,14 +38,15 @@ fn transfer_until_redirected(leader: &str, follower: &str, others: &str) {
 #[ignore = "slow"]
 fn ensure_applies_the_file_and_redirects_follow_the_members() {
     let mut cluster = Cluster::prepare("addresses", "file", |config| {
-        config.client.on_follower = quorate_cli::config::OnFollower::Redirect;
+        config.client.on_follower = quorate_server::config::OnFollower::Redirect;
     });
     cluster.start_all();
     cluster.leader();
 
     // Replica 4 is in no other replica's file. Its own file lists all four members.
-    let four = cluster
-        .join_with(|config| config.client.on_follower = quorate_cli::config::OnFollower::Redirect);
+    let four = cluster.join_with(|config| {
+        config.client.on_follower = quorate_server::config::OnFollower::Redirect
+    });
     let file = cluster.replica(four).file.to_string_lossy().into_owned();
     let ensure = ["member", "ensure", &file, "--timeout", "60"];
     let printed = ran(&ensure);
@@ -77,7 +78,7 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     let printed = ran(&["member", "ensure", &file, "--timeout", "60", "--addr", &addresses]);
     assert!(printed.contains(&format!("replica 4 now has the peer address {peer}")), "{printed}");
     wait("connections to the new address", PATIENCE, || {
-        let report = quorate_cli::admin::status(&client).ok()?;
+        let report = quorate_server::admin::status(&client).ok()?;
         let peers =
             report.peers.iter().filter(|peer| peer.link.data_up && peer.link.control_up).count();
         (peers == 3 && report.votes).then_some(())
@@ -85,7 +86,7 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     transfer_until_redirected(&client, &cluster.address(1), &addresses);
     let printed = ran(&["member", "ensure", &file, "--timeout", "60"]);
     assert!(printed.contains("nothing to do"), "{printed}");
-    let report = quorate_cli::admin::status(&client).expect("it answers");
+    let report = quorate_server::admin::status(&client).expect("it answers");
     let members = report.configuration.clone().expect("members");
     assert_eq!((process::voters(&members), members.id), (Some(vec![1, 2, 3, 4]), before + 1));
 

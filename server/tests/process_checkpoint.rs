@@ -5,7 +5,7 @@ use crate::process::client::{Client, Reply};
 use crate::process::load::{Account, Load};
 use crate::process::{self, Cluster, environment};
 use quorate::Slot;
-use quorate_cli::config::Config;
+use quorate_server::config::Config;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};

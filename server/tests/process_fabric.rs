@@ -8,10 +8,10 @@ use crate::process_linearizability::judge;
 use crate::process_nics::prepare_with;
 use quorate::NodeId;
 use quorate::status::{Problem, RoleName};
-use quorate_cli::config::{Config, Followers};
 use quorate_linearizability::History;
 use quorate_linearizability::generate::Random;
 use quorate_nics::Nics;
+use quorate_server::config::{Config, Followers};
 use std::time::{Duration, Instant};
 
 fn start(nic: &str, storage_backend: &str, adjust: impl Fn(&mut Config)) -> (Cluster, Nics) {

@@ -3,9 +3,9 @@
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
-use quorate_cli::config::Config;
-use quorate_cli::local::manifest::Manifest;
 use quorate_machine::KvMachine;
+use quorate_server::config::Config;
+use quorate_server::local::manifest::Manifest;
 use quorate_store::{Item, Limits};
 use quorate_support::{generation, generations, recorded};
 use serde_json::{Map, Value, json};
@@ -340,7 +340,7 @@ fn record_a_generation() {
     fs::copy(generated.join("members.toml"), folder.join("members.toml")).unwrap();
 
     let cluster = Cluster::start("formats-status", "file");
-    let status = quorate_cli::admin::status(&cluster.address(1)).unwrap();
+    let status = quorate_server::admin::status(&cluster.address(1)).unwrap();
     let mut json = serde_json::to_value(status).unwrap();
     json["server"]["directory"] = json!("/var/lib/quorate/log");
     fs::write(folder.join("status.json"), format!("{json}\n")).unwrap();

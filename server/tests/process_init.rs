@@ -4,7 +4,6 @@ use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, Directory, PATIENCE, Process, QUORATE, quorate, wait};
 use crate::process_operations::free_base_port;
 use quorate::status::{Problem, Status};
-use quorate_cli::admin;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::path::Path;
@@ -113,7 +112,7 @@ fn long_local_cluster_is_created_only_with_its_directory() {
             let printed = fs::read_to_string(root.path().join("output")).ok()?;
             printed.contains("`quorate init`").then_some(())
         });
-        assert!(waits(&admin::status(at).unwrap()));
+        assert!(waits(&quorate_server::admin::status(at).unwrap()));
     });
 }
 

@@ -6,7 +6,7 @@ use crate::process::{Directory, Process, QUORATE};
 use crate::process_backup::{ran, text};
 use crate::process_formats::copy_files;
 use crate::process_operations::free_base_port;
-use quorate_cli::local::manifest::Manifest;
+use quorate_server::local::manifest::Manifest;
 use quorate_support::{generation, generations};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;

@@ -55,7 +55,8 @@ impl ClusterCommand {
     /// The process IDs of all replicas, once a leader is elected.
     fn processes(&self) -> Vec<u32> {
         wait("a cluster with a leader", process::PATIENCE, || {
-            let reports = (1..=REPLICAS).map(|node| admin::status(&self.address(node)).ok());
+            let reports =
+                (1..=REPLICAS).map(|node| quorate_server::admin::status(&self.address(node)).ok());
             let reports: Vec<_> = reports.collect::<Option<_>>()?;
             let led = reports.iter().all(|report| report.leader.is_some());
             led.then(|| reports.iter().map(|report| report.process).collect())
@@ -393,7 +394,7 @@ fn new_member_cannot_take_the_peer_address_of_a_running_one() {
         let peer = format!("127.0.0.1:{}", cluster.base_port + 100 + node);
         // The leader only knows that a member is running once they are connected.
         wait("all connections", process::PATIENCE, || {
-            let polls = admin::Cluster::at(std::slice::from_ref(&address)).poll_members();
+            let polls = quorate_server::admin::at(std::slice::from_ref(&address)).poll_members();
             admin::leader(&polls)?.1.peers.iter().all(|it| it.link.control_up).then_some(())
         });
         let output = quorate(&["member", "add", "5", &peer, "--addr", &address, timeout]);
@@ -434,7 +435,8 @@ fn cluster_command_prints_short_lines_and_no_transient_problems() {
     let long = first.iter().find(|line| line.len() > 80 && !line.starts_with("data in "));
     assert_eq!(long, None, "{first:#?}");
 
-    let reports = (1..=REPLICAS).filter_map(|node| admin::status(&cluster.address(node)).ok());
+    let reports = (1..=REPLICAS)
+        .filter_map(|node| quorate_server::admin::status(&cluster.address(node)).ok());
     let leader = reports.into_iter().find(|report| report.role == RoleName::Leader);
     let process = leader.and_then(|leader| Pid::from_raw(leader.process as i32));
     kill_process(process.expect("a leader"), Signal::KILL).expect("the replica runs");

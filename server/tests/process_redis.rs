@@ -68,3 +68,81 @@ fn new_cluster_gives_valkeys_answers() {
     assert_eq!(client.insist("ZINCRBY scores 1.1 ann"), Reply::text("1.1"));
     assert_eq!(client.insist("ZSCORE scores ann"), Reply::text("1.1"));
 }
+
+#[test]
+fn wait_counts_the_replicas_that_have_the_write() {
+    let mut cluster = Cluster::start("wait", "file");
+    let (leader, follower) = (cluster.leader(), cluster.follower(&[]));
+    let third = cluster.follower(&[follower]);
+    let pair = |own, others| Reply::Array(Some(vec![Reply::Integer(own), Reply::Integer(others)]));
+    for node in [leader, follower] {
+        let mut client = Client::new(&cluster.address(node));
+        client.insist("SET k 1");
+        assert_eq!(client.reply("WAIT 2 0"), Reply::Integer(2));
+        assert_eq!(client.reply("WAITAOF 1 2 0"), pair(1, 2));
+        assert_eq!(client.reply("WAIT 3 20"), Reply::Integer(2));
+
+        cluster.pause(third);
+        client.insist("SET k 2");
+        assert_eq!(client.reply("WAIT 2 150"), Reply::Integer(1));
+        client.reply("MULTI");
+        client.reply("WAITAOF 1 2 0");
+        let Reply::Array(Some(replies)) = client.reply("EXEC") else { panic!("no array") };
+        assert_eq!(replies, [pair(1, 1)]);
+        cluster.resume(third);
+        assert_eq!(client.reply("WAIT 2 0"), Reply::Integer(2));
+    }
+
+    // A replica that gets the write by catching up counts too.
+    let mut client = Client::new(&cluster.address(follower));
+    cluster.kill(third);
+    client.insist("SET k 3");
+    cluster.restart(third);
+    assert_eq!(client.reply("WAIT 2 0"), Reply::Integer(2));
+}
+
+#[test]
+fn waitaof_counts_no_log_in_memory() {
+    let cluster = Cluster::start("waitaof", "memory");
+    let mut client = Client::new(&cluster.address(cluster.leader()));
+    client.insist("SET k 1");
+    assert!(
+        matches!(client.reply("WAITAOF 1 0 0"), Reply::Error(text) if text.contains("durable"))
+    );
+    assert_eq!(client.reply("WAITAOF 0 1 20"), Reply::Array(Some(vec![Reply::Integer(0); 2])));
+}
+
+#[test]
+fn attempts_on_a_held_lock_take_few_slots() {
+    let cluster = Cluster::start("held-lock", "memory");
+    let mut client = Client::new(&cluster.address(cluster.follower(&[])));
+    let mut holder = Client::new(&cluster.address(cluster.leader()));
+    let attempt = "EVAL return(redis.call('setnx','lock',1)) 0";
+    assert_eq!(holder.insist(attempt), Reply::Integer(1));
+    let slot = |client: &mut Client| match client.insist("QUORATE SLOT") {
+        Reply::Integer(slot) => slot,
+        other => panic!("{other:?}"),
+    };
+
+    let before = slot(&mut holder);
+    for _ in 0..100 {
+        assert_eq!(client.insist(attempt), Reply::Integer(0));
+    }
+    assert!(slot(&mut holder) - before < 50);
+    holder.insist("DEL lock");
+    assert_eq!(client.insist(attempt), Reply::Integer(1));
+    assert_eq!(holder.insist(attempt), Reply::Integer(0));
+}
+
+#[test]
+fn info_has_the_average_time_to_live() {
+    let cluster = Cluster::start("avg-ttl", "memory");
+    let mut client = Client::new(&cluster.address(cluster.leader()));
+    for command in ["SET a 1 EX 1000", "SET b 1 EX 9000", "SET c 1", "EXPIRE b 3000"] {
+        client.insist(command);
+    }
+    let Reply::Bulk(Some(info)) = client.insist("INFO keyspace") else { panic!("no text") };
+    let info = String::from_utf8(info).unwrap();
+    let average: u64 = info.split("avg_ttl=").nth(1).unwrap().trim().parse().unwrap();
+    assert!((1_900_000..=2_000_100).contains(&average), "{info}");
+}

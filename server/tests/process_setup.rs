@@ -4,7 +4,7 @@
 use crate::process::{Directory, PATIENCE, Ports, Process, QUORATE, wait};
 use crate::process_monitoring::get;
 use crate::process_tls::text;
-use quorate_cli::config::Config;
+use quorate_server::config::Config;
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,

@@ -2,7 +2,7 @@
 
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::{Cluster, PATIENCE};
-use quorate_cli::config::{Config, TransportKind};
+use quorate_server::config::{Config, TransportKind};
 use rustix::process::Pid;
 use rustix::thread::sched_getaffinity;
 use std::fs;

@@ -5,7 +5,7 @@ use crate::process::{Cluster, Directory, PATIENCE, QUORATE, Replica, quorate, wa
 use crate::process_clients;
 use crate::process_event_loop::await_replica_thread;
 use quorate::tls::provider;
-use quorate_cli::config::Config;
+use quorate_server::config::Config;
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;

@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! 0                                                                      limit on open files
-//! | clients and Sentinel clients | monitoring: 64 | peers: 96 | log and checkpoints: 128 |
+//! | clients and leader discovery | monitoring: 64 | peers: 96 | log and checkpoints: 128 |
 //! ```
 //!
 //! Once its own share is full, a port can use those to its left, but never those to its right. If
@@ -57,10 +57,10 @@ const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Who connects to a port. This determines its descriptors and its socket buffers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Port {
-    /// Redis clients, or clients of the library.
+    /// Clients of the library, or of a front end.
     Clients,
     /// Clients that only ask for the leader's address.
-    Sentinel,
+    Discovery,
     /// Metrics scrapers, health probes and browsers.
     Monitoring,
     /// Other replicas.
@@ -76,7 +76,7 @@ impl Port {
 
     fn ceiling_within(self, limit: u64) -> u64 {
         let reserved = match self {
-            Self::Clients | Self::Sentinel => RESERVED_DESCRIPTORS,
+            Self::Clients | Self::Discovery => RESERVED_DESCRIPTORS,
             Self::Monitoring => PEER_DESCRIPTORS + LOG_DESCRIPTORS,
             Self::Peers => LOG_DESCRIPTORS,
         };
@@ -89,7 +89,7 @@ impl Port {
     /// Returns the socket if there is none.
     pub fn renumber(self, socket: TcpStream) -> Result<TcpStream, TcpStream> {
         let floor = match self {
-            Self::Clients | Self::Sentinel => 0,
+            Self::Clients | Self::Discovery => 0,
             Self::Monitoring => Self::Clients.descriptor_ceiling(),
             Self::Peers => Self::Monitoring.descriptor_ceiling(),
         };
@@ -112,7 +112,7 @@ impl Port {
     const fn buffers(self) -> Option<BufferSizes> {
         match self {
             Self::Clients | Self::Monitoring => Some(BufferSizes::INITIAL),
-            Self::Sentinel => Some(BufferSizes { receive: 16 << 10, send: 16 << 10 }),
+            Self::Discovery => Some(BufferSizes { receive: 16 << 10, send: 16 << 10 }),
             Self::Peers => None,
         }
     }
@@ -282,7 +282,7 @@ mod tests {
     use super::*;
     use rustix::event::{PollFd, PollFlags, poll};
 
-    const PORTS: [Port; 4] = [Port::Clients, Port::Sentinel, Port::Monitoring, Port::Peers];
+    const PORTS: [Port; 4] = [Port::Clients, Port::Discovery, Port::Monitoring, Port::Peers];
 
     #[test]
     fn every_port_probes_vanished_clients() {

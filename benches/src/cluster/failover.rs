@@ -150,7 +150,7 @@ impl Run {
         let mut newest_slots: Vec<(Instant, Slot)> = Vec::new();
 
         while Instant::now() < deadline {
-            let polls = admin::Cluster::at(&addresses).poll();
+            let polls = quorate_server::admin::at(&addresses).poll();
             let replicas: Vec<&Status> = polls.iter().filter_map(admin::Poll::reachable).collect();
             let newest = replicas.iter().map(|status| status.commit_slot).max();
             let caught_up =
@@ -226,7 +226,11 @@ impl Run {
         let requested = Instant::now();
         let request = quorate::admin::Request::Transfer { to: Some(to.into()) };
         let address = self.cluster.manifest.client_address(leader);
-        admin::Access::default().request(&address, &request, Duration::from_secs(10))?;
+        quorate_server::admin::at(&[&address]).access.request(
+            &address,
+            &request,
+            Duration::from_secs(10),
+        )?;
         // A status from before the transfer must not count.
         thread::sleep(PAUSE);
         let new = self.wait_until_stable()?;

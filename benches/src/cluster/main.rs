@@ -12,9 +12,10 @@ mod throughput;
 
 use clap::{Args, Parser, Subcommand};
 use compare::{CompareArgs, Helper};
-use quorate_cli::arguments::{LogFormat, ServeArgs, Timers};
-use quorate_cli::config::Config;
+use quorate_cli::arguments::LogFormat;
 use quorate_cli::logging;
+use quorate_server::arguments::{ServeArgs, Timers};
+use quorate_server::config::Config;
 use quorate_server::node::serve;
 use std::path::PathBuf;
 

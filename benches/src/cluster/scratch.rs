@@ -6,9 +6,9 @@ use crate::process::{Process, unused, wait_for};
 use anyhow::{Context, Result, bail};
 use quorate::options::NodeOptions;
 use quorate_cli::admin;
-use quorate_cli::admin::init::{self, Grace, InitReply};
-use quorate_cli::config::{Followers, TimerConfig, TransportKind};
-use quorate_cli::local::manifest::Manifest;
+use quorate_cli::admin::init::{Grace, InitReply};
+use quorate_server::config::{Followers, TimerConfig, TransportKind};
+use quorate_server::local::manifest::Manifest;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -73,7 +73,7 @@ impl Scratch {
         }
 
         wait_for("a cluster", || {
-            let reply = init::request(&manifest.client_address(1), Grace::Skip);
+            let reply = quorate_server::admin::init(&manifest.client_address(1), Grace::Skip);
             let exists = matches!(reply, Ok(InitReply::Created(_) | InitReply::Exists(_)));
             (exists || replicas.iter_mut().any(Process::has_ended)).then_some(())
         })?;
@@ -99,7 +99,7 @@ impl Scratch {
 }
 
 fn leader(manifest: &Manifest) -> Option<String> {
-    admin::leader(&admin::Cluster::at(&manifest.client_addresses()).poll())
+    admin::leader(&quorate_server::admin::at(&manifest.client_addresses()).poll())
         .map(|(address, _)| address.into())
 }
 

@@ -141,6 +141,22 @@ impl State {
         self.peers.get(peer).is_some_and(|peer| peer.linked && peer.row_is_current)
     }
 
+    /// The slot up to which the log of `node`, which may be this replica, durably holds the chosen
+    /// values. `None` if it is not connected, or if its log has failed.
+    #[must_use]
+    pub fn stored_through(&self, node: NodeId) -> Option<Slot> {
+        let ((ballot, voted), commit) = if node == self.node() {
+            (!self.eligibility.log_failed).then_some((self.vote(), self.commit_slot))?
+        } else {
+            let row = &self.peers.get(node).filter(|_| self.row_is_current(node))?.row;
+            let vote = (row.accepted_ballot, row.accepted_slot);
+            (!row.flags.has(RowFlags::LOG_FAILED)).then_some((vote, row.commit_slot))?
+        };
+        // A vote shows the chosen values as far as its ballot's leader has committed (rule L1).
+        let is_our_ballot = self.leader_ballot() == Some(ballot) && self.vote().0 == ballot;
+        Some(voted.min(if is_our_ballot { commit.max(self.commit_slot) } else { commit }))
+    }
+
     /// The configurations in force, by slot.
     #[must_use]
     pub fn configurations(&self) -> &Configurations {

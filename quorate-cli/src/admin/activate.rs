@@ -2,6 +2,7 @@
 
 use crate::admin::{self, AdminError, Cluster};
 use crate::arguments::ActivateArgs;
+use crate::server::Server;
 use anyhow::{Context, Result, bail};
 use quorate::admin::{Error, Request};
 use std::process::ExitCode;
@@ -14,8 +15,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// When there is no leader, or a member does not support the version.
-pub fn run(args: &ActivateArgs) -> Result<ExitCode> {
-    let cluster = Cluster::select(&args.cluster, &[])?;
+pub fn run(args: &ActivateArgs, server: &dyn Server) -> Result<ExitCode> {
+    let cluster = Cluster::select(&args.cluster, &[], server)?;
     let polls = cluster.poll_members();
     let (address, _) = admin::coordinator(&polls).with_context(|| admin::missing_leader(&polls))?;
 

@@ -3,6 +3,7 @@
 use crate::admin::access::unexpected;
 use crate::admin::{self, AdminError, Cluster};
 use crate::arguments::CheckpointArgs;
+use crate::server::Server;
 use anyhow::{Result, bail};
 use quorate::admin::{Error, Reply, Request};
 use quorate::backup::CheckpointTaken;
@@ -13,8 +14,8 @@ use std::time::Duration;
 ///
 /// # Errors
 /// See [`take`].
-pub fn run(args: &CheckpointArgs) -> Result<ExitCode> {
-    let cluster = Cluster::with_credentials(&args.addr, &args.credentials)?;
+pub fn run(args: &CheckpointArgs, server: &dyn Server) -> Result<ExitCode> {
+    let cluster = Cluster::with_credentials(&args.addr, &args.credentials, server)?;
     let checkpoints = take(&cluster, args.timeout)?;
     for (address, taken) in args.addr.iter().zip(checkpoints) {
         println!("{address}: slot {}, {} bytes", taken.slot, taken.bytes);

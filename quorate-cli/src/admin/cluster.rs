@@ -1,13 +1,11 @@
 //! [`Cluster`]: the replicas that a command administers, and how the user selects them.
 
-use super::access::{Access, Carrier};
+use super::access::{Access, Carrier, ClientPort};
 use super::{AdminError, Poll, newest};
 use crate::arguments::{ClusterAddressArgs, CredentialArgs};
-use crate::config::Config;
+use crate::config::ReplicaFile;
 use crate::config::location::{self, PACKAGED_CONFIG};
-use crate::local::cluster_directory::ClusterDirectory;
-use crate::local::manifest::{self, Manifest};
-use crate::local::selection::Selection;
+use crate::server::Server;
 use anyhow::{Context, Result, ensure};
 use quorate::config::read_secret;
 use quorate::status::Status;
@@ -33,30 +31,24 @@ impl Cluster {
     ///
     /// # Errors
     /// When a file cannot be read, or there is no cluster in the directory.
-    pub fn select(args: &ClusterAddressArgs, positional: &[String]) -> Result<Self> {
+    pub fn select(
+        args: &ClusterAddressArgs,
+        positional: &[String],
+        server: &dyn Server,
+    ) -> Result<Self> {
         let secret_file = args.admin_secret_file.clone();
         let addresses = if positional.is_empty() { &args.addr } else { positional };
         if !addresses.is_empty() {
             let credentials = CredentialArgs { config: None, admin_secret_file: secret_file };
-            return Self::with_credentials(addresses, &credentials);
+            return Self::with_credentials(addresses, &credentials, server);
         }
         // We read the variable ourselves, because clap would treat it like `--config` and report a
         // conflict with `--addr` and `--dir`.
-        let default = || if args.is_empty() { default_config() } else { None };
+        let default = || if args.is_empty() { default_config(server) } else { None };
         if let Some(path) = &args.config.clone().or_else(default) {
-            return Self::from_file(path, secret_file.as_deref());
+            return Self::from_file(path, secret_file.as_deref(), server);
         }
-
-        let directory = manifest::directory(args.dir.as_deref())?;
-        let manifest = Manifest::read(&directory)?.with_context(|| {
-            format!(
-                "there is no cluster in {}: pass a replica's address with --addr HOST:PORT, a \
-                 configuration file with --config, or another directory with --dir",
-                directory.display()
-            )
-        })?;
-        let local = Some(Selection::new(&directory, &manifest));
-        Ok(Self::new(manifest.client_addresses(), Access { local, ..Access::default() }))
+        server.local_cluster(args.dir.as_deref())
     }
 
     /// The members that a configuration file lists, with its credentials. `secret_file` replaces
@@ -64,18 +56,24 @@ impl Cluster {
     ///
     /// # Errors
     /// When a file cannot be read, or the members have no port for admin requests.
-    pub fn from_file(path: &Path, secret_file: Option<&Path>) -> Result<Self> {
-        Self::from_file_for(&[], path, secret_file)
+    pub fn from_file(path: &Path, secret_file: Option<&Path>, server: &dyn Server) -> Result<Self> {
+        Self::from_file_for(&[], path, secret_file, server)
     }
 
     /// Like [`Cluster::from_file`]. A server may have both kinds of port, so `wanted` has the
     /// addresses that the user has named.
-    fn from_file_for(wanted: &[String], path: &Path, secret_file: Option<&Path>) -> Result<Self> {
-        let config = Config::read_any(path)?;
+    fn from_file_for(
+        wanted: &[String],
+        path: &Path,
+        secret_file: Option<&Path>,
+        server: &dyn Server,
+    ) -> Result<Self> {
+        let mut config = ReplicaFile::read(path, server)?;
         let addresses: Vec<String> = config.admin_addresses().iter().map(String::from).collect();
-        let wants_redis = config.client_addresses().iter().any(|at| wanted.contains(at));
-        if !config.is_service() && (addresses.is_empty() || wants_redis) {
-            return Ok(Self::from_config(&config));
+        let clients = config.client_addresses();
+        let wants_clients = addresses.is_empty() || clients.iter().any(|at| wanted.contains(at));
+        if let Some(port) = config.client_port.take().filter(|_| wants_clients) {
+            return Ok(Self::at_client_ports(clients, port));
         }
         let path = path.display();
         ensure!(
@@ -91,30 +89,25 @@ impl Cluster {
         Self::at_admin_ports(addresses, secret_file)
     }
 
-    /// The Redis ports of the server's members.
+    /// The server's replicas at these client addresses.
     #[must_use]
-    pub fn from_config(config: &Config) -> Self {
-        let addresses = config.client_addresses();
-        let local = Selection::owner_of(&config.replica.directory);
-        Self::new(
-            addresses,
-            Access {
-                carrier: Carrier::Redis(Some(config.clone().into())),
-                local,
-                is_verbatim: false,
-            },
-        )
+    pub fn at_client_ports(addresses: Vec<String>, port: Box<dyn ClientPort>) -> Self {
+        Self::new(addresses, Carrier::ClientPort(port))
     }
 
     /// The replicas at `addresses`, with the credentials that the command line names.
     ///
     /// # Errors
     /// When a file cannot be read.
-    pub fn with_credentials(addresses: &[String], credentials: &CredentialArgs) -> Result<Self> {
+    pub fn with_credentials(
+        addresses: &[String],
+        credentials: &CredentialArgs,
+        server: &dyn Server,
+    ) -> Result<Self> {
         let cluster = match (&credentials.config, credentials.admin_secret_file.as_deref()) {
-            (Some(path), secret_file) => Self::from_file_for(addresses, path, secret_file)?,
+            (Some(path), secret_file) => Self::from_file_for(addresses, path, secret_file, server)?,
             (None, Some(file)) => Self::at_admin_ports(Vec::new(), file)?,
-            (None, None) => return Ok(Self::at(addresses)),
+            (None, None) => return Ok(Self::at(addresses, server)),
         };
         Ok(Self { addresses: addresses.to_vec(), ..cluster })
     }
@@ -122,24 +115,22 @@ impl Cluster {
     /// The replicas at `addresses`. This uses the credentials in the default configuration file,
     /// but only if that lists one of the addresses, so that they never go to another cluster.
     #[must_use]
-    pub fn at(addresses: &[impl AsRef<str>]) -> Self {
+    pub fn at(addresses: &[impl AsRef<str>], server: &dyn Server) -> Self {
         let addresses: Vec<String> = addresses.iter().map(|at| at.as_ref().to_owned()).collect();
         let is_listed = |known: &Self| addresses.iter().any(|at| known.addresses.contains(at));
-        let known = Self::from_file_for(&addresses, &location::default_file(), None);
-        let known = known.ok().filter(is_listed);
-        Self { addresses, access: known.map(|known| known.access).unwrap_or_default() }
+        let known = Self::from_file_for(&addresses, &location::default_file(), None, server);
+        match known.ok().filter(is_listed) {
+            Some(known) => Self { addresses, ..known },
+            None => Self::at_client_ports(addresses, server.client_port()),
+        }
     }
 
     fn at_admin_ports(addresses: Vec<String>, secret_file: &Path) -> Result<Self> {
-        let secret = read_secret(secret_file)?;
-        Ok(Self::new(
-            addresses,
-            Access { carrier: Carrier::AdminPort(secret), ..Access::default() },
-        ))
+        Ok(Self::new(addresses, Carrier::AdminPort(read_secret(secret_file)?)))
     }
 
-    fn new(addresses: Vec<String>, access: Access) -> Self {
-        Self { addresses, access: Arc::new(access) }
+    fn new(addresses: Vec<String>, carrier: Carrier) -> Self {
+        Self { addresses, access: Arc::new(Access { carrier, is_verbatim: false }) }
     }
 
     /// Fetches the status at all addresses concurrently.
@@ -209,18 +200,15 @@ impl Cluster {
 }
 
 /// The configuration file to use when no cluster is specified. `None` selects the local cluster.
-fn default_config() -> Option<PathBuf> {
+fn default_config(server: &dyn Server) -> Option<PathBuf> {
     location::from_environment().or_else(|| {
-        let local = manifest::directory(None).ok();
+        let is_running = server.is_local_cluster_running();
         let prefers_packaged = match std::fs::metadata(PACKAGED_CONFIG) {
             // A running `quorate cluster` takes precedence, even if the package is installed.
-            Ok(_) => !local.is_some_and(|path| ClusterDirectory::is_in_use(&path)),
+            Ok(_) => is_running != Some(true),
             // If this user has no local cluster, pick the unreadable file so that they see the
             // permission error.
-            Err(error) => {
-                error.kind() == io::ErrorKind::PermissionDenied
-                    && !local.is_some_and(|path| path.exists())
-            }
+            Err(error) => error.kind() == io::ErrorKind::PermissionDenied && is_running.is_none(),
         };
         prefers_packaged.then(|| PACKAGED_CONFIG.into())
     })

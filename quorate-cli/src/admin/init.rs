@@ -4,6 +4,7 @@ use crate::admin::access::unexpected;
 use crate::admin::status::{Report, link_errors};
 use crate::admin::{self, AdminError, Cluster, Poll};
 use crate::arguments::InitArgs;
+use crate::server::Server;
 use anyhow::{Result, bail};
 use quorate::admin::{Error, Reply, Request};
 use quorate::status::{Problem, Status};
@@ -40,15 +41,11 @@ pub enum InitReply {
     TryAgain(String),
 }
 
-/// Asks the replica at `address` to create its cluster, with the credentials of [`Cluster::at`].
+/// Asks the replica at `address` to create its cluster.
 ///
 /// # Errors
 /// [`AdminError`].
-pub fn request(address: &str, grace: Grace) -> Result<InitReply, AdminError> {
-    send(&Cluster::at(&[address]), address, grace)
-}
-
-fn send(cluster: &Cluster, address: &str, grace: Grace) -> Result<InitReply, AdminError> {
+pub fn request(cluster: &Cluster, address: &str, grace: Grace) -> Result<InitReply, AdminError> {
     let request = Request::Init { skip_grace: grace == Grace::Skip };
     match cluster.access.request(address, &request, ATTEMPT_TIMEOUT) {
         Ok(Reply::Initialized { cluster, is_new }) => {
@@ -65,8 +62,8 @@ fn send(cluster: &Cluster, address: &str, grace: Grace) -> Result<InitReply, Adm
 ///
 /// # Errors
 /// When a replica rejects the request, or there is no cluster after the timeout.
-pub fn run(args: &InitArgs) -> Result<ExitCode> {
-    let replicas = Cluster::select(&args.cluster, &[])?;
+pub fn run(args: &InitArgs, server: &dyn Server) -> Result<ExitCode> {
+    let replicas = Cluster::select(&args.cluster, &[], server)?;
     let deadline = Instant::now() + args.timeout;
     let mut explain_at = Some(Instant::now() + EXPLANATION_DELAY);
     loop {
@@ -156,7 +153,7 @@ fn attempt(replicas: &Cluster) -> Result<InitReply> {
              tables on every replica and restart them"
         )));
     }
-    match send(replicas, address, Grace::Wait) {
+    match request(replicas, address, Grace::Wait) {
         Ok(reply) => Ok(reply),
         Err(error @ (AdminError::Io(_) | AdminError::NoReply(_))) => {
             Ok(InitReply::TryAgain(format!("{address}: {error}")))

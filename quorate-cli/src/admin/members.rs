@@ -7,7 +7,8 @@
 use crate::admin::access::unexpected;
 use crate::admin::{self, AdminError, Cluster};
 use crate::arguments::{MemberArgs, MemberCommand};
-use crate::config::{Config, MemberConfig};
+use crate::config::{MemberConfig, ReplicaFile};
+use crate::server::Server;
 use anyhow::{Result, bail};
 use quorate::NodeId;
 use quorate::admin::{Error, Reply, Request};
@@ -37,11 +38,11 @@ const SILENCE_MAX_MS: u64 = 2_000;
 ///
 /// # Errors
 /// If the change is rejected or times out. The message says what to do.
-pub fn run(command: &MemberCommand) -> Result<ExitCode> {
+pub fn run(command: &MemberCommand, server: &dyn Server) -> Result<ExitCode> {
     match command {
-        MemberCommand::List(cluster) => return list(&Cluster::select(cluster, &[])?),
+        MemberCommand::List(cluster) => return list(&Cluster::select(cluster, &[], server)?),
         MemberCommand::Add { node, peer, client, args } => {
-            let mut cluster = Client::new(args)?;
+            let mut cluster = Client::new(args, server)?;
             let new = address(*node, Some(peer), client.as_ref());
             let members = cluster.change(&MemberChange::Learner(new))?;
             let (_, leader, _) = cluster.leader()?;
@@ -71,11 +72,11 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
         }
         MemberCommand::Promote { node, args } => {
             let goal = MemberChange::Voter(address(*node, None, None));
-            let members = Client::new(args)?.change(&goal)?;
+            let members = Client::new(args, server)?.change(&goal)?;
             println!("replica {node} is a voter (configuration {})", members.id);
         }
         MemberCommand::Remove { nodes, args } => {
-            let mut cluster = Client::new(args)?;
+            let mut cluster = Client::new(args, server)?;
             // The leader would only reject the last removal, after the others have taken effect.
             let (_, _, members) = cluster.leader()?;
             if members.voters.iter().all(|voter| nodes.contains(&voter.node.0)) {
@@ -91,12 +92,15 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
             }
         }
         MemberCommand::Replace { old, new, peer, client, args } if old == new => {
-            readmit(&mut Client::new(args)?, address(*new, peer.as_ref(), client.as_ref()))?;
+            readmit(
+                &mut Client::new(args, server)?,
+                address(*new, peer.as_ref(), client.as_ref()),
+            )?;
         }
         MemberCommand::Replace { old, new, peer, client, args } => {
             let old = NodeId(*old);
             let at = address(*new, peer.as_ref(), client.as_ref());
-            let mut cluster = Client::new(args)?;
+            let mut cluster = Client::new(args, server)?;
             let was_member = cluster.leader()?.2.names(old);
             let members = cluster.change(&MemberChange::Replace { old, new: at })?;
             if was_member {
@@ -104,10 +108,10 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
             }
             println!("{}", removal_notice(&members, old, was_member));
         }
-        MemberCommand::Ensure { file, prune, args } => ensure(file, *prune, args)?,
+        MemberCommand::Ensure { file, prune, args } => ensure(file, *prune, args, server)?,
         MemberCommand::Move { node, peer, client, args } => {
             let goal = MemberChange::Move(address(*node, Some(peer), client.as_ref()));
-            let members = Client::new(args)?.change(&goal)?;
+            let members = Client::new(args, server)?.change(&goal)?;
             println!(
                 "replica {node} now has the peer address {peer} (configuration {})",
                 members.id
@@ -238,8 +242,8 @@ struct Client {
 }
 
 impl Client {
-    fn new(args: &MemberArgs) -> Result<Self> {
-        Ok(Self::at(Cluster::select(&args.cluster, &[])?, args))
+    fn new(args: &MemberArgs, server: &dyn Server) -> Result<Self> {
+        Ok(Self::at(Cluster::select(&args.cluster, &[], server)?, args))
     }
 
     fn at(cluster: Cluster, args: &MemberArgs) -> Self {
@@ -295,7 +299,7 @@ impl Client {
                 return Ok(leader);
             }
             for admin::Poll { address, status, .. } in &polls {
-                if let Err(error @ (AdminError::NoPermission(_) | AdminError::Secret(_))) = status {
+                if let Err(error @ AdminError::Denied(_)) = status {
                     bail!("{address}: {error}");
                 }
             }
@@ -404,7 +408,7 @@ impl Client {
                     (true, "the leader reports that there is nothing to change".into())
                 }
                 Ok(other) => bail!("{address}: {}", unexpected(&other)),
-                Err(error @ AdminError::NoPermission(_)) => bail!("{address}: {error}"),
+                Err(error @ AdminError::Denied(_)) => bail!("{address}: {error}"),
                 Err(error) => (false, format!("the request to {address} failed: {error}")),
             };
 
@@ -432,18 +436,21 @@ impl Client {
 /// Adds the members in `file` that are missing from the cluster and updates changed addresses, one
 /// member at a time. With `prune`, it removes all other members last, so the cluster never becomes
 /// smaller than the list in the file.
-fn ensure(file: &Path, prune: bool, args: &MemberArgs) -> Result<()> {
-    let wanted = Config::read_any(file)?.common.members;
+fn ensure(file: &Path, prune: bool, args: &MemberArgs, server: &dyn Server) -> Result<()> {
+    let wanted = ReplicaFile::read(file, server)?.common.members;
     let mut cluster = if args.cluster.is_empty() {
-        Client::at(Cluster::from_file(file, args.cluster.admin_secret_file.as_deref())?, args)
+        Client::at(
+            Cluster::from_file(file, args.cluster.admin_secret_file.as_deref(), server)?,
+            args,
+        )
     } else {
         // The file also supplies the credentials, unless the options name others.
-        let mut selected = Cluster::select(&args.cluster, &[])?;
+        let mut selected = Cluster::select(&args.cluster, &[], server)?;
         if args.cluster.config.is_none()
             && args.cluster.admin_secret_file.is_none()
             && args.cluster.dir.is_none()
         {
-            selected.access = Cluster::from_file(file, None)?.access;
+            selected.access = Cluster::from_file(file, None, server)?.access;
         }
         Client::at(selected, args)
     };

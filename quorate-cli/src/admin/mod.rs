@@ -1,7 +1,7 @@
 //! The commands that administer a running cluster.
 //!
 //! They send the library's [admin requests](quorate::admin) to a [`Cluster`], either through the
-//! replicas' admin ports or through the server's Redis ports. Control characters in replies are
+//! replicas' admin ports or through the server's client ports. Control characters in replies are
 //! escaped as they are read, so the commands can print any of it.
 
 mod access;
@@ -17,8 +17,7 @@ pub mod status;
 pub mod top;
 pub mod transfer;
 
-pub(crate) use access::dial;
-pub use access::{Access, BackupParts};
+pub use access::{Access, BackupParts, ClientPort, TIMEOUT, dial};
 pub use cluster::Cluster;
 pub use error::AdminError;
 
@@ -68,14 +67,6 @@ impl Poll {
     }
 }
 
-/// Fetches the status of the replica at `address`, with the credentials of [`Cluster::at`].
-///
-/// # Errors
-/// [`AdminError`].
-pub fn status(address: &str) -> Result<Report, AdminError> {
-    Cluster::at(&[address]).access.status(address)
-}
-
 /// Concurrently fetches the health verdict of every replica that replied, and refreshes its status.
 pub fn add_verdicts(polls: &mut [Poll]) {
     std::thread::scope(|scope| {
@@ -97,7 +88,7 @@ pub fn rejection(polls: &[Poll]) -> Option<String> {
 /// help, and the selected cluster's state is unknown.
 fn check_cluster(polls: &[Poll]) -> Result<()> {
     let other = polls.iter().find_map(|poll| match &poll.status {
-        Err(error @ AdminError::OtherCluster { .. }) => Some((&poll.address, error)),
+        Err(error @ AdminError::OtherCluster(_)) => Some((&poll.address, error)),
         _ => None,
     });
     match other {
@@ -136,7 +127,8 @@ fn request_failed(cluster: &Cluster, address: &str, error: &AdminError) -> anyho
 }
 
 /// Why `polls` has no leader, and what to do.
-fn missing_leader(polls: &[Poll]) -> String {
+#[must_use]
+pub fn missing_leader(polls: &[Poll]) -> String {
     access_problem(polls).unwrap_or_else(|| {
         "none of the reachable replicas is the leader: run `quorate status` to see why".into()
     })

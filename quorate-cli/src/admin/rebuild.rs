@@ -3,6 +3,7 @@
 use crate::admin::access::unexpected;
 use crate::admin::{self, AdminError, Cluster};
 use crate::arguments::RebuildArgs;
+use crate::server::Server;
 use anyhow::{Result, bail};
 use quorate::admin::{Error, Reply, Request};
 use std::process::ExitCode;
@@ -11,9 +12,10 @@ use std::process::ExitCode;
 ///
 /// # Errors
 /// When the replica is unreachable, has not diverged, or is not rebuilt in time.
-pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
+pub fn run(args: &RebuildArgs, server: &dyn Server) -> Result<ExitCode> {
     let address = &args.addr;
-    let cluster = Cluster::with_credentials(std::slice::from_ref(address), &args.credentials)?;
+    let cluster =
+        Cluster::with_credentials(std::slice::from_ref(address), &args.credentials, server)?;
     let failed = |error: AdminError| admin::request_failed(&cluster, address, &error);
     let status = cluster.access.required_status(address).map_err(failed)?;
     let node = status.node;

@@ -2,6 +2,7 @@
 
 use crate::admin::{self, AdminError, Cluster};
 use crate::arguments::ClusterAddressArgs;
+use crate::server::Server;
 use anyhow::{Context, Result, bail};
 use quorate::admin::{Error, Request, TIME_AHEAD_MS_MIN};
 use std::process::ExitCode;
@@ -14,8 +15,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 ///
 /// # Errors
 /// When there is no leader, or the time is still ahead after the timeout.
-pub fn run(args: &ClusterAddressArgs) -> Result<ExitCode> {
-    let cluster = Cluster::select(args, &[])?;
+pub fn run(args: &ClusterAddressArgs, server: &dyn Server) -> Result<ExitCode> {
+    let cluster = Cluster::select(args, &[], server)?;
     let polls = cluster.poll_members();
     let (address, status) =
         admin::coordinator(&polls).with_context(|| admin::missing_leader(&polls))?;

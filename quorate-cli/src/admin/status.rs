@@ -10,6 +10,7 @@ pub use table::text;
 use crate::admin::{self, AdminError, Cluster, Poll};
 use crate::arguments::{Requirement, StatusArgs};
 use crate::output::escape_in_json;
+use crate::server::Server;
 use anyhow::{Result, bail};
 use quorate::NodeId;
 use quorate::options::Durability;
@@ -27,13 +28,13 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 ///
 /// # Errors
 /// When there are no addresses to ask, the login file cannot be read, or another cluster answers.
-pub fn run(args: &StatusArgs) -> Result<ExitCode> {
-    let mut cluster = Cluster::select(&args.cluster, &args.replicas)?;
+pub fn run(args: &StatusArgs, server: &dyn Server) -> Result<ExitCode> {
+    let mut cluster = Cluster::select(&args.cluster, &args.replicas, server)?;
     Arc::get_mut(&mut cluster.access).expect("no poll has begun").is_verbatim = args.json;
     let mut polls = cluster.poll_members();
     // Without a login we know nothing about the cluster, so don't report an outage.
     let mut errors = polls.iter().filter_map(|poll| poll.status.as_ref().err());
-    if let Some(error) = errors.find(|error| matches!(error, AdminError::LoginFile { .. })) {
+    if let Some(error) = errors.find(|error| matches!(error, AdminError::Credentials(_))) {
         bail!("{error}");
     }
     admin::check_cluster(&polls)?;
@@ -359,8 +360,8 @@ fn explanations(polls: &[Poll]) -> Vec<String> {
             problems.push("no replica sent its status, so the cluster's state is unknown".into());
             return problems;
         }
-        let advice = polls.first().map(|poll| match &poll.access.local {
-            Some(local) => local.start_advice(),
+        let advice = polls.first().map(|poll| match poll.access.local_advice() {
+            Some(advice) => advice,
             None => format!(
                 ". Check that each address is a replica's {} address and that the replica is up \
                  and reachable, or ask another replica with --addr",

@@ -4,6 +4,7 @@ pub(super) mod view;
 
 use crate::admin::{self, Cluster, Poll};
 use crate::arguments::TopArgs;
+use crate::server::Server;
 use anyhow::{Result, bail};
 use rustix::termios::tcgetwinsize;
 use std::io::{self, IsTerminal, Write};
@@ -29,8 +30,8 @@ struct Sample {
 ///
 /// # Errors
 /// When there are no addresses to ask, or no terminal.
-pub fn run(args: &TopArgs) -> Result<ExitCode> {
-    let mut cluster = Cluster::select(&args.cluster, &args.replicas)?;
+pub fn run(args: &TopArgs, server: &dyn Server) -> Result<ExitCode> {
+    let mut cluster = Cluster::select(&args.cluster, &args.replicas, server)?;
     if !io::stdout().is_terminal() {
         bail!(
             "`quorate top` needs a terminal, but standard output is not one: use `quorate status` \

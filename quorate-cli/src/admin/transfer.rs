@@ -3,6 +3,7 @@
 use crate::admin::access::unexpected;
 use crate::admin::{self, AdminError, Cluster, Poll};
 use crate::arguments::TransferArgs;
+use crate::server::Server;
 use anyhow::{Context, Result, bail};
 use quorate::NodeId;
 use quorate::admin::{Error, Reply, Request};
@@ -19,8 +20,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// When there is no leader, or the request fails.
-pub fn run(args: &TransferArgs) -> Result<ExitCode> {
-    let cluster = Cluster::select(&args.cluster, &[])?;
+pub fn run(args: &TransferArgs, server: &dyn Server) -> Result<ExitCode> {
+    let cluster = Cluster::select(&args.cluster, &[], server)?;
     let deadline = Instant::now() + args.timeout;
     let to = args.to.map(NodeId);
     let mut polls = cluster.poll_members();

@@ -6,6 +6,7 @@
 //! interleaved so that background load affects them equally. Each duration is measured on a single
 //! host, so the hosts' clocks don't have to be synchronized.
 
+pub(crate) mod agent;
 pub mod hardware;
 mod plot;
 pub mod protocol;

@@ -13,43 +13,35 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn is_open_to_everybody(file: &Path) -> bool {
-    file.metadata().is_ok_and(|metadata| metadata.mode() & 0o006 != 0)
-}
-
-fn open_to_everybody(file: &Path) -> String {
-    format!("{0} is accessible to every user on this host: run `chmod o= {0}`", quoted(file))
+/// Checks that `file` is not accessible to every user.
+///
+/// # Errors
+/// If it is. The message gives the command that fixes it.
+pub fn check_is_private(file: &Path) -> Result<()> {
+    if file.metadata().is_ok_and(|metadata| metadata.mode() & 0o006 != 0) {
+        bail!("{0} is accessible to every user on this host: run `chmod o= {0}`", quoted(file));
+    }
+    Ok(())
 }
 
 /// The private keys and secrets that a replica reads.
 fn private_files(config: &Config) -> Vec<&PathBuf> {
     let (replica, admin, remote) = (&config.replica, &config.admin, &config.remote);
     let remote = remote.iter().flat_map(|remote| [&remote.secret_file, &remote.tls_key]);
-    let files =
-        [&replica.tls_key, &config.client.tls_key, &replica.secret_file, &admin.secret_file];
+    let files = [&replica.tls_key, &replica.secret_file, &admin.secret_file];
     files.into_iter().chain(remote).flatten().collect()
 }
 
-/// Checks that no private key, secret or login is accessible to every user.
+/// Checks that no private key or secret, and none of `more`, is accessible to every user.
 ///
 /// # Errors
-/// If one is. The message gives the file and the command that fixes it.
-pub fn check_keys_are_private(config: &Config) -> Result<()> {
-    let mut keys = private_files(config).into_iter().chain(&config.client.admin_login_file);
-    match keys.find(|key| is_open_to_everybody(key)) {
-        Some(key) => bail!(open_to_everybody(key)),
-        None => Ok(()),
-    }
+/// See [`check_is_private`].
+pub fn check_keys_are_private(config: &Config, more: &[&Option<PathBuf>]) -> Result<()> {
+    let mut keys = private_files(config).into_iter().chain(more.iter().copied().flatten());
+    keys.try_for_each(|key| check_is_private(key))
 }
 
-/// Logs a warning if the users file, which may hold only hashes, is accessible to every user.
-pub fn warn_about_open_credentials(config: &Config) {
-    if let Some(file) = config.client.users.as_ref().filter(|file| is_open_to_everybody(file)) {
-        tracing::warn!("{}", open_to_everybody(file));
-    }
-}
-
-/// Checks that the service can read `config_file` and the files that it refers to.
+/// Checks that the service can read `config_file`, the files in its common sections, and `more`.
 ///
 /// Root can read everything, so a check by root says nothing about the service. We assume that the
 /// service runs as the owner of the data directory, and open the files as that user. For any other
@@ -57,8 +49,12 @@ pub fn warn_about_open_credentials(config: &Config) {
 ///
 /// # Errors
 /// If any file is unreadable. The message lists the files and the commands that fix them.
-pub fn check_service_can_read(config_file: &Path, config: &Config) -> Result<()> {
-    let (replica, remote, client) = (&config.replica, &config.remote, &config.client);
+pub fn check_service_can_read(
+    config_file: &Path,
+    config: &Config,
+    more: &[&Option<PathBuf>],
+) -> Result<()> {
+    let (replica, remote) = (&config.replica, &config.remote);
     check_data_owner(&replica.directory)?;
     let data = replica.directory.ancestors().find_map(|path| Some((path, path.metadata().ok()?)));
     let Some((data, owner)) = data.filter(|(_, it)| it.uid() != 0 && geteuid().is_root()) else {
@@ -66,7 +62,7 @@ pub fn check_service_can_read(config_file: &Path, config: &Config) -> Result<()>
     };
     let named = [&replica.tls_certificate, &replica.tls_ca]
         .into_iter()
-        .chain([&client.users, &client.tls_certificate, &client.tls_ca])
+        .chain(more.iter().copied())
         .chain(remote.iter().flat_map(|remote| [&remote.tls_certificate, &remote.tls_ca]));
     let mut files = vec![std::path::absolute(config_file)?];
     files.extend(named.flatten().chain(private_files(config)).cloned());

@@ -4,8 +4,9 @@
 pub(crate) mod topology;
 
 use crate::arguments::DoctorArgs;
-use crate::config::{Config, TransportKind};
+use crate::config::{Config, ReplicaFile, TransportKind};
 use crate::hint::Hint;
+use crate::server::Server;
 use anyhow::{Context, Result, anyhow};
 use quorate::options::StorageBackend;
 use quorate_pmem_log::{FileMedium, MappedMedium, OpenError};
@@ -57,10 +58,10 @@ pub struct Summary {
 ///
 /// # Errors
 /// If a file or directory given in `args` cannot be used.
-pub fn examine(args: &DoctorArgs) -> Result<Summary> {
+pub fn examine(args: &DoctorArgs, server: &dyn Server) -> Result<Summary> {
     let mut found = Findings::default();
     found.line(format!("quorate {} on {}", env!("CARGO_PKG_VERSION"), system()));
-    let summary = check_machine(args, &mut found)?;
+    let summary = check_machine(args, server, &mut found)?;
     if let Some(file) = &args.report {
         let written = std::fs::write(file, found.text());
         written.with_context(|| format!("cannot write the report to {}", file.display()))?;
@@ -75,8 +76,8 @@ pub(crate) fn system() -> String {
     format!("{} {} {}", text(system.sysname()), text(system.release()), text(system.machine()))
 }
 
-fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
-    let config = args.config.as_deref().map(Config::read_any).transpose()?;
+fn check_machine(args: &DoctorArgs, server: &dyn Server, found: &mut Findings) -> Result<Summary> {
+    let config = args.config.as_deref().map(|path| ReplicaFile::read(path, server)).transpose()?;
     // A data directory that does not exist yet will be on the file system of its nearest ancestor.
     let data = config.iter().flat_map(|it| it.replica.directory.ancestors()).find(|it| it.is_dir());
     let media = media(args.dir.as_deref().or(data), found)?;

@@ -1,6 +1,6 @@
 //! Parses the filter that `--log` and `CONFIG SET loglevel` take.
 
-use quorate_resp::AUDIT_TARGET;
+use super::AUDIT_TARGET;
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;

@@ -12,6 +12,7 @@ use super::commands::{Commands, Opaque};
 use super::log_command::{kind, summary, verdict};
 use crate::arguments::InspectArgs;
 use crate::point_in_time::format_time;
+use crate::server::Server;
 use anyhow::{Context, Result};
 use quorate::replay::HistoryStart;
 use quorate::{ApplicationIdentity, Slot};
@@ -21,6 +22,7 @@ use quorate_consensus::batch::{
 use quorate_consensus::{Entry, ValueKind};
 use quorate_pmem_log::{LogReader, RecordSummary, Report};
 use std::io::{self, BufWriter, StdoutLock, Write};
+use std::path::Path;
 use std::process::ExitCode;
 
 /// Payload bytes per read of the log.
@@ -29,10 +31,11 @@ const READ_BYTES: usize = 4 << 20;
 /// probe, which provides one.
 const UNCONFIRMED: &str = "  (not known to be committed: run `quorate status`, and look again)";
 
-pub(super) fn run(args: &InspectArgs, server: &dyn Commands) -> Result<ExitCode> {
+pub(super) fn run(args: &InspectArgs, server: &dyn Server) -> Result<ExitCode> {
     let log = LogReader::open_live(&args.directory)?;
-    let application = ApplicationIdentity::of_log(&log);
-    let commands = if application.is_server() { server } else { &Opaque::of(&application) };
+    let application = ApplicationIdentity::of_log(&log, server.machine().as_deref());
+    let (known, opaque) = (server.commands_of(application.name()), Opaque::of(&application));
+    let commands = known.unwrap_or(&opaque);
     let wanted = args.command.iter().map(|name| commands.logged_name(name));
     let wanted = wanted.collect::<Result<Vec<_>>>()?;
     let start = HistoryStart::of(&log)?;
@@ -56,7 +59,7 @@ pub(super) fn run(args: &InspectArgs, server: &dyn Commands) -> Result<ExitCode>
     if !wanted.is_empty() {
         text += match matches {
             0 => "no matching command was found in this log\n",
-            _ if application.is_server() => {
+            _ if known.is_some() => {
                 "to undo a command, run: quorate replay DIR --before POSITION --export FILE\n"
             }
             _ => {
@@ -72,6 +75,12 @@ pub(super) fn run(args: &InspectArgs, server: &dyn Commands) -> Result<ExitCode>
         }
         _ => Ok(code),
     }
+}
+
+/// Says how far back the log in `directory` goes, if that can be read.
+#[must_use]
+pub fn history_of(directory: &Path) -> Option<String> {
+    HistoryStart::of(&LogReader::open_live(directory).ok()?).ok().map(history_line)
 }
 
 /// Standard output. If the pipe is closed (`| head`), we stop printing, but the exit code still
@@ -160,7 +169,7 @@ fn find(
 
 /// Says how far back a replay can go.
 #[must_use]
-pub fn history_line(start: Option<HistoryStart>) -> String {
+fn history_line(start: Option<HistoryStart>) -> String {
     let reach = match start {
         None => return "no state can be replayed from this directory".into(),
         Some(HistoryStart { slot: Slot::ZERO, .. }) => "the creation of the cluster".into(),

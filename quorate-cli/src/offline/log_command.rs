@@ -1,8 +1,8 @@
 //! `quorate log`: inspects, verifies and exports a log. Only `skip` modifies it.
 
-use super::Commands;
 use crate::arguments::{LogCommand, SkipArgs};
 use crate::output::quantity;
+use crate::server::Server;
 use anyhow::{Context, Result};
 use quorate::Slot;
 use quorate::repair::Skip;
@@ -15,11 +15,11 @@ use std::io::{BufWriter, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Runs the command. `server` describes the commands in a directory of the Quorate server.
+/// Runs the command.
 ///
 /// # Errors
 /// When the directory is not a log, is unreadable, or is in use by a replica.
-pub fn run(command: &LogCommand, server: &dyn Commands) -> Result<ExitCode> {
+pub fn run(command: &LogCommand, server: &dyn Server) -> Result<ExitCode> {
     match command {
         LogCommand::Inspect(args) => super::inspect::run(args, server),
         LogCommand::Verify(args) => {

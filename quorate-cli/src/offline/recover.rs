@@ -3,13 +3,14 @@
 use super::log_command::slot_range;
 use crate::admin::{self, AdminError, Cluster, Poll};
 use crate::arguments::RecoverArgs;
-use crate::config::Config;
+use crate::config::ReplicaFile;
 use crate::hint::Hint;
 use crate::output::escape;
+use crate::server::Server;
 use crate::shell::quoted;
 use anyhow::{Result, anyhow, bail};
+use quorate::NodeId;
 use quorate::repair::{RecoverError, Recovery};
-use quorate::{ApplicationIdentity, NodeId};
 use quorate_consensus::BootstrapRecord;
 use quorate_pmem_log::LogReader;
 use std::collections::BTreeSet;
@@ -22,9 +23,9 @@ use std::process::ExitCode;
 /// # Errors
 /// When the directories do not match, no recovery is necessary, or a replica of the cluster is
 /// still running.
-pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
-    let config = Config::read_any(&args.config)?;
-    let directory = &config.replica.directory;
+pub fn run(args: &RecoverArgs, server: &dyn Server) -> Result<ExitCode> {
+    let config = ReplicaFile::read(&args.config, server)?;
+    let directory = &config.replica.directory.clone();
     let plan = if args.from_non_voter { Recovery::plan_from_non_voter } else { Recovery::plan };
     let plan = match plan(directory, &args.merge) {
         Err(error @ RecoverError::NotAVoter { .. }) => bail!(
@@ -45,7 +46,7 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
         }
         plan => plan?,
     };
-    check_stopped(&args.config, &config, &plan)?;
+    check_stopped(&args.config, config, &plan, server)?;
 
     let cluster = format!("{:016x}", plan.cluster());
     print!("{}", text(&plan, &directory.display().to_string(), &cluster));
@@ -104,18 +105,26 @@ fn recovered_from(directory: &Path) -> Option<u64> {
 
 /// Fails if any replica of the old cluster is still running, because it could keep serving
 /// alongside the new cluster.
-fn check_stopped(path: &Path, config: &Config, plan: &Recovery) -> Result<()> {
+fn check_stopped(
+    path: &Path,
+    config: ReplicaFile,
+    plan: &Recovery,
+    server: &dyn Server,
+) -> Result<()> {
     let logged = &plan.configuration().addresses;
-    if ApplicationIdentity::of_log(&LogReader::open_live(&config.replica.directory)?).is_server() {
+    if super::is_written_by(&config.replica.directory, server)? {
         let mut addresses = BTreeSet::from_iter(config.client_addresses());
         addresses.extend(logged.iter().map(|at| at.client.clone()).filter(|at| !at.is_empty()));
-        let addresses = Vec::from_iter(addresses);
-        return check_polls(&Cluster { addresses, ..Cluster::from_config(config) }.poll(), plan);
+        let port = config.client_port.unwrap_or_else(|| server.client_port());
+        return check_polls(
+            &Cluster::at_client_ports(Vec::from_iter(addresses), port).poll(),
+            plan,
+        );
     }
 
     let polls = match config.admin_addresses().is_empty() {
         true => Vec::new(),
-        false => Cluster::from_file(path, None)?.poll(),
+        false => Cluster::from_file(path, None, server)?.poll(),
     };
     check_polls(&polls, plan)?;
 

@@ -1,11 +1,11 @@
 //! `quorate restore`: creates a new cluster from any application's backup.
 
-use crate::arguments::RestoreArgs;
 use crate::backup::Summary;
 use crate::backup_file::Tee;
-use crate::config::Config;
+use crate::config::{Config, ReplicaFile};
 use crate::output::escape;
 use crate::progress::{Counted, Progress};
+use crate::server::Server;
 use anyhow::{Context, Result, bail, ensure};
 use quorate::backup::{self, Source};
 use quorate::options::StorageBackend;
@@ -17,28 +17,28 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
-/// Restores a library service's backup into the directories of the replicas in `--config`. Only the
+/// Restores a library service's backup into the directories of the replicas in `files`. Only the
 /// service can decode the state, so that is not checked until it starts.
 ///
 /// # Errors
 /// If the backup is corrupt or incomplete, or a directory is not empty. In that case nothing is
 /// restored.
-pub fn run(args: &RestoreArgs, mut input: Input) -> Result<ExitCode> {
+pub fn run(mut input: Input, files: &[PathBuf], server: &dyn Server) -> Result<ExitCode> {
     let started = Instant::now();
-    let (source, application) = input.identify()?;
+    let (source, application) = input.identify(server)?;
     let failed = input.failure();
     let read = |path: &PathBuf| {
-        let config = Config::read_any(path)?;
+        let config = ReplicaFile::read(path, server)?;
         ensure!(
-            config.is_service(),
+            config.client_port.is_none(),
             "{failed}: it is a backup of {}, but {} configures the Redis server. If that file is \
              for a service of your own, set `service = \"NAME\"` under [replica]",
             escape(&application.to_string()),
             path.display()
         );
-        Ok(config)
+        Ok(config.common)
     };
-    let configs = args.config.iter().map(read).collect::<Result<Vec<_>>>()?;
+    let configs = files.iter().map(read).collect::<Result<Vec<_>>>()?;
     let members = builders(&configs)?;
 
     let mut input = input.into_reader()?.take(u64::MAX);
@@ -126,14 +126,19 @@ impl Input {
         format!("{} was not restored", self.path.display())
     }
 
-    /// Where the backup comes from, and which application has written it.
+    /// Whether the server has written the backup.
     ///
     /// # Errors
     /// If this is not a backup.
-    pub fn identify(&mut self) -> Result<(Source, ApplicationIdentity)> {
+    pub fn is_written_by(&mut self, server: &dyn Server) -> Result<bool> {
+        Ok(server.commands_of(self.identify(server)?.1.name()).is_some())
+    }
+
+    /// Where the backup comes from, and which application has written it.
+    fn identify(&mut self, server: &dyn Server) -> Result<(Source, ApplicationIdentity)> {
         let mut more = Vec::new();
         let rest = Tee { input: &self.file, output: &mut more };
-        let identified = backup::identify(self.start.chain(rest));
+        let identified = backup::identify(self.start.chain(rest), server.machine().as_deref());
         self.start.extend(more);
         identified.with_context(|| self.failure())
     }

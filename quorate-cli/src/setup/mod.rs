@@ -23,7 +23,7 @@ mod authority;
 mod host;
 mod names;
 mod next_steps;
-pub(crate) mod ownership;
+pub mod ownership;
 mod service;
 
 pub use authority::CA_DAYS;
@@ -36,8 +36,8 @@ use crate::config::{Config, MemberConfig};
 use crate::versioned::{self, Migration};
 use anyhow::{Context, Result, bail, ensure};
 use authority::Authority;
+use quorate::files;
 use quorate::tls::{TlsError, TlsFiles};
-use quorate_resp::files;
 use rcgen::KeyPair;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -224,10 +224,7 @@ impl Roster {
         let settings = read(path)?.unwrap_or(initial);
         let member = |it: &Member| it.host.member(it.node, self.service.is_some());
         let wanted: Vec<MemberConfig> = self.members.iter().map(member).collect();
-        let members_in = |text: &str| match self.service {
-            Some(_) => Ok(quorate::config::Config::parse_with::<IgnoredAny>(text)?.0.members),
-            None => Config::parse(text).map(|config| config.common.members),
-        };
+        let members_in = |text: &str| Config::parse_with::<IgnoredAny>(text).map(|it| it.0.members);
         if members_in(&settings).is_ok_and(|members| members == wanted) {
             return Ok(settings);
         }

@@ -22,7 +22,7 @@ const LINKS_MAX: usize = 40;
 const CONSEQUENCE: &str = "who could plant or replace the cluster's keys and passwords";
 
 /// Fails if another user controls `path` or a directory that leads to it. `path` may be missing.
-pub(crate) fn check(path: &Path) -> Result<()> {
+pub fn check(path: &Path) -> Result<()> {
     let path = std::path::absolute(path).context("cannot find the current directory")?;
     let mut links_left = LINKS_MAX;
     check_route(&path, &mut links_left)?;

@@ -15,6 +15,7 @@ use crate::events::feed::Feed;
 use crate::events::position::Position;
 use crate::events::store::LocalSource;
 use crate::options::nanos;
+use crate::status::Copies;
 use crate::status::{Availability, CheckpointTaken};
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Change, NodeId, Slot, batch};
@@ -335,6 +336,17 @@ impl Handle {
     #[must_use]
     pub fn applied_slot(&self) -> Slot {
         Slot(self.shared.applied.load(Ordering::Acquire))
+    }
+
+    /// Waits until `slot` is durable in the logs of at least the `wanted` replicas, and returns
+    /// those that have it. Pass [`Copies::default`] to count them at once.
+    ///
+    /// An acknowledged command is already on a majority, so you only need this for more than that.
+    /// Only connected members count, learners too. A follower hears from the other followers once
+    /// per heartbeat. There is no timeout, so drop the result to give up.
+    #[must_use]
+    pub fn copies(&self, slot: Slot, wanted: Copies) -> Pending<Copies> {
+        self.operate(|reply| Operation::Copies { slot, wanted, reply })
     }
 
     /// Whether the replica has stopped.

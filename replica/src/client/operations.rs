@@ -2,7 +2,7 @@
 
 use crate::client::outcome::{Committed, Failure};
 use crate::client::pending::ReplySender;
-use crate::status::CheckpointTaken;
+use crate::status::{CheckpointTaken, Copies};
 use quorate_consensus::{Change, Configuration, MemberChange, NodeId, Slot};
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ pub(crate) enum Operation {
     Ready { reply: ReplySender<()> },
     SafeToStop { reply: ReplySender<()> },
     AwaitTimeout { reply: ReplySender<()> },
+    Copies { slot: Slot, wanted: Copies, reply: ReplySender<Copies> },
     Checkpoint { reply: ReplySender<CheckpointTaken> },
     Rebuild { reply: ReplySender<()> },
     ResetTime { reply: ReplySender<()> },
@@ -41,6 +42,7 @@ impl Operation {
         match self {
             Self::Blocks { reply, .. } => drop(reply.send(Err(failure))),
             Self::ReadLog { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Copies { reply, .. } => drop(reply.send(Err(failure))),
             Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
             Self::Init(init) => init.reply(Err(failure)),
             Self::Ready { reply }

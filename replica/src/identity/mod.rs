@@ -25,7 +25,8 @@ const FORMATS: RangeInclusive<u32> = 1..=1;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MachineKind {
-    /// A [`StateMachine`].
+    /// A [`StateMachine`]. In log format 6, one of them was stored under a kind of its own.
+    #[serde(alias = "server")]
     Raw,
     /// A `TypedStateMachine`.
     Typed,
@@ -35,8 +36,6 @@ pub enum MachineKind {
     C,
     /// C or C++ callbacks for a state on disk.
     DurableC,
-    /// The store of the Quorate server.
-    Server,
 }
 
 /// What a release of an application says about itself.
@@ -121,24 +120,12 @@ impl ApplicationIdentity {
         Self::new(kind, machine.application_name(), type_name, *machine.versions().end())
     }
 
-    /// The identity of the Quorate server.
-    #[must_use]
-    pub fn of_server(newest_version: u32) -> Self {
-        Self::new(MachineKind::Server, Some("quorate-server"), "", newest_version)
-    }
-
     pub(crate) fn kind(&self) -> MachineKind {
         self.kind
     }
 
     pub(crate) fn newest_version(&self) -> u32 {
         self.newest_version
-    }
-
-    /// Whether this is the Quorate server.
-    #[must_use]
-    pub fn is_server(&self) -> bool {
-        self.kind == MachineKind::Server
     }
 
     /// The declared name, or else the one that is derived from the state machine's type.
@@ -310,7 +297,6 @@ impl fmt::Display for ApplicationIdentity {
             MachineKind::Durable => "a durable Rust state machine",
             MachineKind::C => "a C or C++ state machine",
             MachineKind::DurableC => "an on-disk C or C++ state machine",
-            MachineKind::Server => "the Quorate server",
         };
         match self.name() {
             "" => write!(f, "an unnamed application ({kind})"),
@@ -376,7 +362,10 @@ mod tests {
     // Rule V7.
     #[test]
     fn other_programs_are_refused_with_both_names() {
-        let (bank, server) = (guessed(Raw, "app::Bank", 1), ApplicationIdentity::of_server(2));
+        let (bank, server) = (
+            guessed(Raw, "app::Bank", 1),
+            ApplicationIdentity::new(Raw, Some("quorate-server"), "", 2),
+        );
         for (writer, other) in [
             (&bank, guessed(Raw, "app::Counter", 1)),
             (&bank, guessed(Raw, "app::Counter", 2)),

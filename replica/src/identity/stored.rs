@@ -163,13 +163,13 @@ fn check_contents(
 ) -> Result<Option<ApplicationIdentity>, ApplicationMismatch> {
     let subject = subject(&**log.medium());
     let Some((preamble, prefix)) = newest_checkpoint(log) else {
-        unnamed::check_first_commands(log, own, &subject)?;
+        unnamed::check_mark(unnamed::has_marked_command(log, machine), own, &subject)?;
         return unnamed::check_decodable(log, own, machine, &subject).map(|()| None);
     };
 
     let is_restored = preamble.head.id.cluster == NO_CLUSTER;
     let subject = if is_restored { format!("the backup in {subject}") } else { subject };
-    let Some(writer) = check_image(preamble.application.as_deref(), &prefix, own, &subject)? else {
+    let Some(writer) = check_image(&preamble, &prefix, (own, machine), &subject)? else {
         return unnamed::check_decodable(log, own, machine, &subject).map(|()| None);
     };
     if !is_restored {
@@ -183,27 +183,36 @@ fn check_contents(
 }
 
 impl ApplicationIdentity {
-    /// The application that has written a directory, as far as its data tells.
+    /// The application that has written a directory. Unnamed data counts as the `candidate`'s if it
+    /// has that state machine's marks.
     #[must_use]
-    pub fn of_log(log: &LogReader) -> Self {
+    pub fn of_log(log: &LogReader, candidate: Option<&dyn AnyStateMachine>) -> Self {
         if let Ok(Some(stored)) = StoredIdentity::read(&**log.medium()) {
             return stored.application;
         }
         match newest_checkpoint(log) {
-            Some((preamble, prefix)) => Self::of_image(&preamble, &prefix),
-            None => Self::of_unnamed(|server| unnamed::check_first_commands(log, server, "")),
+            Some((preamble, prefix)) => Self::of_image(&preamble, &prefix, candidate),
+            None => Self::of_unnamed(candidate, |it| unnamed::has_marked_command(log, it)),
         }
     }
 
-    /// The application that has written a checkpoint or a backup, whose state starts with `prefix`.
-    pub(crate) fn of_image(preamble: &Preamble, prefix: &[u8]) -> Self {
+    /// The same for a checkpoint or a backup, whose state starts with `prefix`.
+    pub(crate) fn of_image(
+        preamble: &Preamble,
+        prefix: &[u8],
+        candidate: Option<&dyn AnyStateMachine>,
+    ) -> Self {
         let named = preamble.application.as_deref().and_then(|it| Self::decode(it, "").ok());
-        named.unwrap_or_else(|| Self::of_unnamed(|server| unnamed::check_state(prefix, server, "")))
+        let is_marked = |it: &dyn AnyStateMachine| unnamed::has_marked_state(prefix, it);
+        named.unwrap_or_else(|| Self::of_unnamed(candidate, is_marked))
     }
 
-    fn of_unnamed(check: impl FnOnce(&Self) -> Result<(), ApplicationMismatch>) -> Self {
-        let server = Self::of_server(1);
-        if check(&server).is_ok() { server } else { Self::new(MachineKind::Raw, None, "", 1) }
+    fn of_unnamed(
+        candidate: Option<&dyn AnyStateMachine>,
+        is_marked: impl Fn(&dyn AnyStateMachine) -> Option<bool>,
+    ) -> Self {
+        let writer = candidate.filter(|it| is_marked(*it) != Some(false));
+        writer.map_or_else(|| Self::new(MachineKind::Raw, None, "", 1), |it| it.identity())
     }
 }
 
@@ -217,15 +226,16 @@ fn newest_checkpoint(log: &LogReader) -> Option<(Preamble, Vec<u8>)> {
     })
 }
 
-/// Checks the state in a checkpoint or a backup, given its identity and the state's first bytes.
+/// Checks the state in a checkpoint or a backup, given its preamble and the state's first bytes.
 pub(crate) fn check_image(
-    application: Option<&[u8]>,
+    preamble: &Preamble,
     prefix: &[u8],
-    own: &ApplicationIdentity,
+    (own, machine): (&ApplicationIdentity, &dyn AnyStateMachine),
     subject: &str,
 ) -> Result<Option<ApplicationIdentity>, ApplicationMismatch> {
-    let Some(application) = application else {
-        return unnamed::check_state(prefix, own, subject).map(|()| None);
+    let Some(application) = preamble.application.as_deref() else {
+        let is_marked = unnamed::has_marked_state(prefix, machine);
+        return unnamed::check_mark(is_marked, own, subject).map(|()| None);
     };
     let writer = ApplicationIdentity::decode(application, subject)?;
     own.check_data(&writer, subject)?;

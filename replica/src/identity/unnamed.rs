@@ -1,10 +1,11 @@
 //! Recognizes the data of log formats 4 and 5, which doesn't name its application.
 //!
-//! The server's data has marks of its own, and a typed state machine can tell whether it decodes a
-//! command. Any other application is trusted, and names the directory once it has replayed it.
+//! An application may recognize its data by [marks](crate::ExecutionHooks::marks), and a typed state
+//! machine can tell whether it decodes a command. Any other application is trusted, and names the
+//! directory once it has replayed it.
 
 use super::commands::{self, READ_BYTES};
-use super::{ApplicationIdentity, ApplicationMismatch, MachineKind};
+use super::{ApplicationIdentity, ApplicationMismatch};
 use crate::state::guard::guard;
 use crate::state::state_machine::AnyStateMachine;
 use quorate_consensus::Slot;
@@ -15,45 +16,43 @@ use std::io::{self, Read};
 /// that consists of these bytes and the version.
 pub const UNVERSIONED_ACTIVATION: &[u8] = b"\x01quorate activate";
 
-/// How the server's checkpoints begin.
-const SERVER_STATE_PREFIX: &[u8] = b"QKVIMG";
-/// The code of the command with which the server sets its random hash key.
-const SERVER_INITIALIZE: u8 = 8;
-/// The server proposes that command as soon as it has a cluster, so few can precede it.
-const SERVER_INITIALIZE_WITHIN: usize = 4096;
+/// How much of a state [`has_marked_state`] gets.
+const PREFIX_BYTES: u64 = 64;
 
-/// Reads as much of a state as [`check_state`] needs.
 pub(crate) fn read_prefix(image: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut prefix = Vec::new();
-    image.take(SERVER_STATE_PREFIX.len() as u64).read_to_end(&mut prefix)?;
+    image.take(PREFIX_BYTES).read_to_end(&mut prefix)?;
     Ok(prefix)
 }
 
-pub(super) fn check_state(
-    prefix: &[u8],
-    own: &ApplicationIdentity,
-    subject: &str,
-) -> Result<(), ApplicationMismatch> {
-    check_server(prefix == SERVER_STATE_PREFIX, own, subject)
+/// Whether a state that begins with `prefix` is `machine`'s. `None` if that has no marks.
+pub(super) fn has_marked_state(prefix: &[u8], machine: &dyn AnyStateMachine) -> Option<bool> {
+    let (mark, _) = machine.hooks()?.marks()?;
+    Some(prefix.starts_with(&mark[..mark.len().min(PREFIX_BYTES as usize)]))
 }
 
-/// Checks a log that no checkpoint precedes.
-pub(super) fn check_first_commands(
-    log: &LogReader,
+/// The same for a log that no checkpoint precedes. Also `None` if its start is missing.
+pub(super) fn has_marked_command(log: &LogReader, machine: &dyn AnyStateMachine) -> Option<bool> {
+    let (_, is_mark) = machine.hooks()?.marks()?;
+    let recovered = log.recovered();
+    if recovered.first_slot > Slot(1) || recovered.intact_through < recovered.last_slot {
+        return None;
+    }
+    any_command(log, |command| guard(|| is_mark(command)).unwrap_or(false))
+}
+
+pub(super) fn check_mark(
+    is_marked: Option<bool>,
     own: &ApplicationIdentity,
     subject: &str,
 ) -> Result<(), ApplicationMismatch> {
-    let recovered = log.recovered();
-    if recovered.first_slot > Slot(1) || recovered.intact_through < recovered.last_slot {
+    if is_marked != Some(false) {
         return Ok(());
     }
-    let mut count = 0;
-    let is_server = any_command(log, |command| {
-        count += 1;
-        is_server_initialize(command)
-            && (count <= SERVER_INITIALIZE_WITHIN || own.kind == MachineKind::Server)
-    });
-    is_server.map_or(Ok(()), |is_server| check_server(is_server, own, subject))
+    Err(ApplicationMismatch(format!(
+        "{subject} belongs to an unnamed application that embeds the library, but this program is \
+         {own}. Check the program and the path"
+    )))
 }
 
 /// Refuses a log in which `machine` can decode no command at all. Some may be a client's garbage.
@@ -72,33 +71,6 @@ pub(super) fn check_decodable(
          its commands. Check the program and the path. If you have changed the command type, undo \
          that, and raise the version for a new variant instead"
     )))
-}
-
-fn check_server(
-    is_server: bool,
-    own: &ApplicationIdentity,
-    subject: &str,
-) -> Result<(), ApplicationMismatch> {
-    if is_server {
-        return own.check_data(&ApplicationIdentity::of_server(1), subject);
-    }
-    if own.kind != MachineKind::Server {
-        return Ok(());
-    }
-    Err(ApplicationMismatch(format!(
-        "{subject} belongs to an unnamed application that embeds the library, but this program is \
-         {own}. Check the program and the path"
-    )))
-}
-
-/// Whether `command` is the code and three varints, of which the first two are as long as random
-/// 64-bit numbers are, except once in millions.
-fn is_server_initialize(command: &[u8]) -> bool {
-    let Some((&SERVER_INITIALIZE, numbers @ [.., ..0x80])) = command.split_first() else {
-        return false;
-    };
-    let lengths: Vec<_> = numbers.split_inclusive(|byte| *byte < 0x80).map(<[u8]>::len).collect();
-    matches!(lengths[..], [6..=10, 6..=10, ..=10]) && lengths[0] + lengths[1] >= 16
 }
 
 /// Whether any readable client command matches, or `None` if there is none.

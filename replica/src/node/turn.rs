@@ -187,6 +187,9 @@ impl Running<'_> {
         if !self.parts.clients.log_reads.is_empty() {
             busy |= self.serve_log_reads();
         }
+        if !self.parts.clients.copies.is_empty() {
+            self.parts.clients.copies.serve(self.core);
+        }
         self.sample(&[Stage::Persisted, Stage::Voted, Stage::Committed]);
         busy
     }

@@ -167,7 +167,7 @@ pub fn check_backup(
     let mut image = BlockStream::new(backup).map_err(RestoreError::Backup)?;
     let preamble = read_preamble(&mut image).map_err(RestoreError::Backup)?;
     let prefix = read_prefix(&mut image).map_err(RestoreError::Backup)?;
-    check_image(preamble.application.as_deref(), &prefix, &machine.identity(), "the backup")
+    check_image(&preamble, &prefix, (&machine.identity(), machine), "the backup")
         .map_err(|mismatch| RestoreError::Backup(mismatch.into()))?;
     let mut image = Read::chain(&prefix[..], image);
     preamble.restore(machine, &mut image).map_err(RestoreError::Backup)?;
@@ -175,16 +175,18 @@ pub fn check_backup(
 }
 
 /// Reads the start of a backup. Returns its ID and replicated time, and the application that has
-/// written it.
+/// written it. See [`ApplicationIdentity::of_log`] for `candidate`.
 ///
 /// # Errors
 /// Returns the error from `backup`, or an error that describes the corruption.
 pub fn identify_backup(
     backup: impl Read,
+    candidate: Option<&dyn AnyStateMachine>,
 ) -> io::Result<((CheckpointId, u64), ApplicationIdentity)> {
     let mut image = BlockStream::new(backup)?;
     let preamble = read_preamble(&mut image)?;
-    let application = ApplicationIdentity::of_image(&preamble, &read_prefix(&mut image)?);
+    let application =
+        ApplicationIdentity::of_image(&preamble, &read_prefix(&mut image)?, candidate);
     Ok(((preamble.head.id, preamble.head.machine_time_ms()), application))
 }
 

@@ -12,7 +12,7 @@ pub enum Call<'a> {
         /// Its number among the client commands in its slot, starting at 1, as in
         /// [`Target::Before`](crate::Target::Before) and `quorate log inspect`.
         number: u32,
-        /// The command, or what the leader has [resolved](crate::AnyStateMachine::resolve) it to.
+        /// The command, or what the leader has [resolved](crate::ExecutionHooks::resolve) it to.
         command: &'a [u8],
         /// Its reply.
         reply: &'a [u8],

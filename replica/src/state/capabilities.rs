@@ -37,7 +37,7 @@ impl Capabilities {
                 versions,
                 has_checkpoints: has_checkpoints.unwrap_or(false),
                 checkpoint_format: methods.checkpoint_format(),
-                unresolved: machine.unresolved_commands(),
+                unresolved: machine.hooks().and_then(|hooks| hooks.unresolved_commands()),
                 describer: options.describer.or(machine.default_describer()),
             })
         })

@@ -9,6 +9,7 @@ pub(crate) mod durable;
 mod effects;
 pub(crate) mod files;
 pub(crate) mod guard;
+pub(crate) mod hooks;
 mod locks;
 pub(crate) mod omissions;
 pub(crate) mod parts;

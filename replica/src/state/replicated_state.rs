@@ -15,7 +15,7 @@ use crate::state::guard::{guard, guard_io};
 use crate::state::omissions::Omissions;
 use crate::state::parts::SplitBatch;
 use crate::state::replies::{
-    Applied, DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, WORK_BUDGET, next_items,
+    Applied, DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, WORK_BUDGET, prefetch,
 };
 use crate::state::scope::{Mode, Scope};
 use crate::state::state_machine::{AnyStateMachine, AnyView, Context, REPLY_BYTES_MAX};
@@ -180,7 +180,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     /// The state before the first slot. Call [`Self::begin`] once the bootstrap record is known.
     pub(crate) fn new(machine: Box<M>, supported: Versions) -> Self {
         Self {
-            replies: Replies::new(machine.only_appends()),
+            replies: Replies::new(machine.hooks().is_some_and(|hooks| hooks.only_appends())),
             machine,
             sessions: SessionTable::new(),
             omissions: Omissions::default(),
@@ -524,7 +524,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         self.replies.reserve(64);
         while self.replies.has_room_for_query() && work < WORK_BUDGET {
             if (count as usize).is_multiple_of(PREPARED) {
-                let _ = guard(|| self.machine.prefetch(next_items(queries, &mut [&[]; PREPARED])));
+                prefetch(&*self.machine, queries);
             }
             let Some(query) = take_item(&mut queries) else { break };
             match self.run_query(&context, query) {
@@ -559,10 +559,17 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     #[inline]
     fn run_query(&mut self, context: &Context, query: &[u8]) -> Result<Duration, String> {
         let Self { machine, replies, .. } = self;
-        let ran = guard(|| replies.add(|reply| machine.query_metered(context, query, reply)));
+        if let Some(hooks) = machine.hooks_mut() {
+            let cost = replies.add(|reply| match hooks.query_mut(context, query, reply) {
+                Some(cost) => Ok(cost),
+                None => guard(|| hooks.query_metered(context, query, reply)),
+            });
+            return cost.map_err(|fault| fault.to_string());
+        }
+        let ran = guard(|| replies.add(|reply| machine.methods().query(context, query, reply)));
         let error = machine.as_durable().and_then(Durable::take_error);
-        let cost = ran.map_err(|fault| fault.to_string())?;
-        error.map_or(Ok(cost), |error| Err(error.to_string()))
+        ran.map_err(|fault| fault.to_string())?;
+        error.map_or(Ok(Duration::ZERO), |error| Err(error.to_string()))
     }
 
     /// Mixes another word into the digest. A difference anywhere changes all later digests.

@@ -12,7 +12,7 @@
 //! * If other requests used it up, the command is deferred. It keeps its sequence number, and its
 //!   session resends it. The caller only notices a delay.
 //!
-//! The work that a command does (`AnyStateMachine::apply_metered`) is just as unpredictable, and is
+//! The work that a command does (`ExecutionHooks::apply_metered`) is just as unpredictable, and is
 //! charged to the same budget. So are the events that it emits.
 //!
 //! # Why a request and a batch have the same budget
@@ -58,7 +58,7 @@ pub(crate) const PREPARED: usize = 32;
 pub(crate) struct Replies {
     next: BytesMut,
     items: BytesMut,
-    /// See [`AnyStateMachine::only_appends`]. Replies then bypass `next`.
+    /// See [`crate::ExecutionHooks::only_appends`]. Replies then bypass `next`.
     writes_in_place: bool,
 }
 
@@ -146,17 +146,20 @@ impl Replies {
         let effects = || scope::spent() - spent_before;
         while index < count && self.items.len() + work_bytes + effects() < room {
             if count > 1 && (index as usize).is_multiple_of(PREPARED) {
-                let _ = guard(|| machine.prefetch(next_items(commands, &mut [&[]; PREPARED])));
+                prefetch(machine, commands);
             }
             position(commands.len());
             if let Some(command) = take_item(&mut commands)
                 && index >= duplicates
             {
-                let work = self.add(|reply| {
-                    if command.len() >= shared_bytes_min {
-                        machine.apply_shared(context, value.slice_ref(command).into(), reply)
-                    } else {
-                        machine.apply_metered(context, command, reply)
+                let work = self.add(|reply| match machine.hooks_mut() {
+                    Some(hooks) if command.len() >= shared_bytes_min => {
+                        hooks.apply_shared(context, value.slice_ref(command).into(), reply)
+                    }
+                    Some(hooks) => hooks.apply_metered(context, command, reply),
+                    None => {
+                        machine.methods_mut().apply(context, command, reply);
+                        Duration::ZERO
                     }
                 });
                 on_applied(machine, index, command, &self.next);
@@ -170,11 +173,10 @@ impl Replies {
     }
 }
 
-/// Fills `next` with as many of the first items as fit.
-pub(crate) fn next_items<'a, 'b>(
-    mut items: &'a [u8],
-    next: &'b mut [&'a [u8]; PREPARED],
-) -> &'b [&'a [u8]] {
+/// Announces the first [`PREPARED`] of the framed `items` to the state machine.
+pub(crate) fn prefetch<M: AnyStateMachine + ?Sized>(machine: &M, mut items: &[u8]) {
+    let Some(hooks) = machine.hooks() else { return };
+    let mut next: [&[u8]; PREPARED] = [&[]; PREPARED];
     let mut count = 0;
     while count < PREPARED
         && let Some(item) = take_item(&mut items)
@@ -182,5 +184,5 @@ pub(crate) fn next_items<'a, 'b>(
         next[count] = item;
         count += 1;
     }
-    &next[..count]
+    let _ = guard(|| hooks.prefetch(&next[..count]));
 }

@@ -60,7 +60,7 @@ struct Recorder {
     /// The [`Position`] of each command that it has received.
     due: Vec<usize>,
     /// Whether something other than a command has changed the state.
-    /// `AnyStateMachine::resolve` would not know about that change, so it does not get the
+    /// `ExecutionHooks::resolve` would not know about that change, so it does not get the
     /// commands that follow.
     is_interrupted: bool,
 }
@@ -110,8 +110,9 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         let used = batch.bytes.len() + PREFIX_BYTES * commands.len();
         // The state machine may try the commands out, and must leave nothing behind.
         let _scope = Scope::enter(Mode::Discard, fraction_ns);
-        let replacements =
-            self.machine.resolve(&context, &commands, RESOLVED_BYTES_MAX.saturating_sub(used));
+        let room = RESOLVED_BYTES_MAX.saturating_sub(used);
+        let hooks = self.machine.hooks_mut();
+        let replacements = hooks.map_or_default(|hooks| hooks.resolve(&context, &commands, room));
         let mut replacements = due.into_iter().zip(replacements).peekable();
 
         // The other commands stay in the batch, because their senders learn from the log what to
@@ -137,7 +138,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         }
         if bytes.len() > RESOLVED_BYTES_MAX {
             // The result is too large. Apply the original commands instead, which
-            // `AnyStateMachine::resolve` requires a state machine to handle identically on
+            // `ExecutionHooks::resolve` requires a state machine to handle identically on
             // every replica.
             return batch.clone();
         }
@@ -179,6 +180,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ExecutionHooks;
     use bytes::Bytes;
     use quorate_consensus::batch::{NewCluster, ResetTime, SessionCommand};
     use quorate_consensus::prng;
@@ -219,9 +221,19 @@ mod tests {
             &mut self.0
         }
 
+        fn hooks(&self) -> Option<&dyn ExecutionHooks> {
+            Some(&self.0)
+        }
+
+        fn hooks_mut(&mut self) -> Option<&mut dyn ExecutionHooks> {
+            Some(&mut self.0)
+        }
+    }
+
+    impl ExecutionHooks for Lists {
         fn resolve(&mut self, _: &Context, commands: &[&[u8]], _: usize) -> Vec<Option<Bytes>> {
-            self.0.passed = commands.iter().map(|command| [command, &b"!"[..]].concat()).collect();
-            self.0.passed.iter().map(|replacement| Some(replacement.clone().into())).collect()
+            self.passed = commands.iter().map(|command| [command, &b"!"[..]].concat()).collect();
+            self.passed.iter().map(|replacement| Some(replacement.clone().into())).collect()
         }
     }
 

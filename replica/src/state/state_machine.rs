@@ -3,13 +3,13 @@
 use crate::checkpoint::view::CheckpointView;
 use crate::identity::{ApplicationIdentity, MachineKind};
 use crate::state::durable::Durable;
-use bytes::{Bytes, BytesMut};
+use crate::state::hooks::ExecutionHooks;
+use bytes::BytesMut;
 use quorate_consensus::Slot;
 use quorate_consensus::session::{Ended, SessionInfo};
 use std::any::Any;
 use std::io::{self, Read};
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 /// The slot, the time and the application version under which a command or query runs. Its methods
 /// tell you who sent a command, and emit events.
@@ -367,27 +367,8 @@ impl StateMachine for Box<dyn StateMachine> {
 
 /// Anything that a replica can run: any [`StateMachine`], a [`Durable`], or a `Typed`.
 ///
-/// Most applications never implement this trait. Do so only if commands vary widely in cost, or if
-/// the leader must execute some of them alone, as the Redis server does with scripts. Implement it
-/// for a type that contains your state machine, and is not a `StateMachine` itself:
-///
-/// ```
-/// # use quorate_replica::{AnyStateMachine, Context, StateMachine};
-/// # use bytes::BytesMut;
-/// # use std::time::Duration;
-/// struct Costly<M>(M);
-///
-/// impl<M: StateMachine> AnyStateMachine for Costly<M> {
-///     fn methods(&self) -> &dyn StateMachine { &self.0 }
-///     fn methods_mut(&mut self) -> &mut dyn StateMachine { &mut self.0 }
-///
-///     fn apply_metered(&mut self, at: &Context, command: &[u8], reply: &mut BytesMut) -> Duration
-///     {
-///         self.0.apply(at, command, reply);
-///         Duration::from_micros(command.len() as u64)
-///     }
-/// }
-/// ```
+/// Most applications never implement this trait. Do so only to supply [`ExecutionHooks`], whose
+/// documentation has an example.
 ///
 /// The application is then named after the outer type, unless it has an
 /// [`application_name`](StateMachine::application_name).
@@ -436,85 +417,14 @@ pub trait AnyStateMachine: Send + 'static {
         None
     }
 
-    /// Applies a command, and returns its cost, expressed as its duration on a typical host.
-    ///
-    /// A batch ends after 40 ms of work, and its remaining commands move to later batches. This
-    /// prevents many expensive commands from ending up in one entry that blocks every replica for
-    /// minutes. The result **must be the same on every replica**, so it has to count steps instead
-    /// of reading a clock.
-    fn apply_metered(
-        &mut self,
-        context: &Context,
-        command: &[u8],
-        reply: &mut BytesMut,
-    ) -> Duration {
-        self.methods_mut().apply(context, command, reply);
-        Duration::ZERO
-    }
-
-    /// Called instead of `apply_metered` for a command of at least 256 KiB that fills at least
-    /// seven eighths of its log entry.
-    ///
-    /// The state can keep `command` rather than copy it. It shares the entry's receive buffer and
-    /// keeps all of it alive, but that buffer is at most twice the entry's size.
-    fn apply_shared(
-        &mut self,
-        context: &Context,
-        command: Bytes,
-        reply: &mut BytesMut,
-    ) -> Duration {
-        self.apply_metered(context, &command, reply)
-    }
-
-    /// Runs a query and returns its cost, which may differ between replicas.
-    fn query_metered(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> Duration {
-        self.methods().query(context, query, reply);
-        Duration::ZERO
-    }
-
-    /// Whether commands and queries leave alone whatever `reply` already holds, and don't depend on
-    /// its length. The buffer may then hold earlier replies, which saves a copy of each reply.
-    fn only_appends(&self) -> bool {
-        false
-    }
-
-    /// Announces the commands or queries that are about to run, so that the cache misses for their
-    /// data can overlap. A panic is ignored.
-    fn prefetch(&self, _requests: &[&[u8]]) {}
-
-    /// Returns a filter that turns on `resolve` for batches with at least one matching command.
-    /// Such a batch must wait until all earlier batches are applied. If the filter panics, the
-    /// command does not match. Called once, at startup.
-    fn unresolved_commands(&self) -> Option<CommandFilter> {
+    /// The same state machine as [`methods`](Self::methods), if it has hooks.
+    fn hooks(&self) -> Option<&dyn ExecutionHooks> {
         None
     }
 
-    /// Lets the leader replace commands before it proposes them, for example to replace a script
-    /// with its effects. Only the leader calls this method, so it does not have to be
-    /// deterministic, but **it must leave the state unchanged.**
-    ///
-    /// `commands` are the next batch's commands, in order. The state is the one just before that
-    /// batch, so `advance` has not yet been called for the time in `context`.
-    /// Return a replacement or `None` for each command; the list may be shorter than `commands`. In
-    /// total, the replacements may be up to `room` bytes (about 1 GiB) longer than the commands
-    /// that they replace. If the batch grows by more than the command size limit, it spans several
-    /// slots and is applied in the last one. In that case log readers see the original commands;
-    /// otherwise they see the replacements.
-    ///
-    /// If the batch commits, every replica applies exactly these commands to this same state, at
-    /// the time in `context`. Long replies or heavy work may end the batch early, in which case its
-    /// remaining commands are passed to this method again. A replacement is therefore always
-    /// applied to the state that it was computed for.
-    ///
-    /// `apply` must still handle the original commands. It receives them if the replacements exceed
-    /// `room`, or if they follow `enter_new_cluster` or `set_time_back` in the same batch.
-    fn resolve(
-        &mut self,
-        _context: &Context,
-        _commands: &[&[u8]],
-        _room: usize,
-    ) -> Vec<Option<Bytes>> {
-        Vec::new()
+    /// The same as [`hooks`](Self::hooks).
+    fn hooks_mut(&mut self) -> Option<&mut dyn ExecutionHooks> {
+        None
     }
 }
 

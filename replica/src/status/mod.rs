@@ -259,6 +259,15 @@ pub struct CheckpointTaken {
     pub bytes: u64,
 }
 
+/// The replicas that have stored a slot. See [`crate::Handle::copies`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Copies {
+    /// Whether this replica is among them.
+    pub own: bool,
+    /// The number of the others.
+    pub others: usize,
+}
+
 /// A peer, as this replica sees it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -5,15 +5,18 @@
 #![forbid(unsafe_code)]
 
 use quorate::{
-    AnyStateMachine, Bytes, BytesMut, CheckpointView, CommandFilter, Context, Describer, NodeId,
-    StateMachine,
+    AnyStateMachine, Bytes, BytesMut, CheckpointView, CommandFilter, Context, Describer,
+    ExecutionHooks, NodeId, StateMachine,
 };
-use quorate_store::{DATABASES, Interpreter, Limits, Store};
+use quorate_store::{Command, DATABASES, Interpreter, Limits, Store};
 use std::io::{self, Read};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+
+/// The application name in the server's directories and backups.
+pub const NAME: &str = "quorate-server";
 
 /// Forwards the store's events to this replica's subscribers and blocked clients.
 pub trait Observer: Send {
@@ -33,8 +36,8 @@ pub trait Observer: Send {
 
 /// Lets a replica run a [`Store`].
 ///
-/// This is not a [`StateMachine`], because it needs the hidden methods of [`AnyStateMachine`] for
-/// scripts and for its work budget, and replicas would diverge if a wrapper dropped them.
+/// This is not a [`StateMachine`], because it needs [`ExecutionHooks`] for scripts and for its work
+/// budget, and replicas would diverge if a wrapper dropped them.
 pub struct KvMachine(Adapter);
 
 struct Adapter {
@@ -42,7 +45,6 @@ struct Adapter {
     keyspace: Arc<Keyspace>,
     /// Receives the events for subscribers.
     observer: Option<Box<dyn Observer>>,
-    /// Runs scripts while this replica is the leader.
     interpreter: Box<dyn Interpreter + Send>,
 }
 
@@ -64,8 +66,8 @@ pub struct Memory {
 /// Statistics about the store that other threads can read.
 #[derive(Debug, Default)]
 pub struct Keyspace {
-    /// For each database, the number of keys and how many of them have a TTL.
-    counts: [[AtomicUsize; 2]; DATABASES as usize],
+    /// For each database, the figures of [`Keyspace::counts`].
+    counts: [[AtomicU64; 3]; DATABASES as usize],
     /// The number of valid elements of `counts`.
     databases: AtomicUsize,
     /// See [`Store::expired`].
@@ -84,9 +86,10 @@ pub struct Keyspace {
 
 impl Keyspace {
     fn update(&self, store: &Store) {
-        for (database, [keys, expiring]) in store.databases().iter().zip(&self.counts) {
-            keys.store(database.counts().0, Ordering::Relaxed);
-            expiring.store(database.counts().1, Ordering::Relaxed);
+        for (database, [keys, expiring, deadline]) in store.databases().iter().zip(&self.counts) {
+            keys.store(database.counts().0 as u64, Ordering::Relaxed);
+            expiring.store(database.counts().1 as u64, Ordering::Relaxed);
+            deadline.store(database.mean_deadline_ms(), Ordering::Relaxed);
         }
         self.databases.store(store.databases().len(), Ordering::Relaxed);
         self.expired.store(store.expired(), Ordering::Relaxed);
@@ -109,9 +112,9 @@ impl Keyspace {
         (node != 0).then(|| (NodeId(node), self.low_disk_bytes.load(Ordering::Relaxed)))
     }
 
-    /// For each database, starting at 0, returns the number of keys and how many of them have a
-    /// TTL.
-    pub fn counts(&self) -> impl Iterator<Item = [usize; 2]> {
+    /// For each database, starting at 0, returns the number of keys, how many of them have a TTL, and
+    /// their average deadline in milliseconds since 1970.
+    pub fn counts(&self) -> impl Iterator<Item = [u64; 3]> {
         let valid = self.counts.iter().take(self.databases.load(Ordering::Relaxed));
         valid.map(|counts| counts.each_ref().map(|count| count.load(Ordering::Relaxed)))
     }
@@ -145,8 +148,7 @@ impl KvMachine {
         Self(Adapter { observer: Some(Box::new(observer)), ..self.0 })
     }
 
-    /// Sets the interpreter that runs scripts while this replica is the leader. Without an
-    /// interpreter, all scripts fail.
+    /// Sets the interpreter that runs scripts. Without one, all scripts fail.
     #[must_use]
     pub fn with_interpreter(self, interpreter: impl Interpreter + Send + 'static) -> Self {
         Self(Adapter { interpreter: Box::new(interpreter), ..self.0 })
@@ -194,6 +196,12 @@ impl Adapter {
     }
 }
 
+/// Whether `command` sets a random hash key. Such a key is this long except once in millions.
+fn is_initialize(command: &[u8]) -> bool {
+    matches!(Command::decode(command), Ok(Command::Initialize { hash_key, .. })
+        if hash_key.iter().all(|word| *word >= 1 << 35))
+}
+
 /// Freezes a store for a checkpoint.
 #[must_use]
 pub fn checkpoint_view(store: &Store) -> CheckpointView {
@@ -208,6 +216,10 @@ impl StateMachine for Adapter {
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
         self.answer(context, query, reply);
+    }
+
+    fn application_name(&self) -> Option<&'static str> {
+        Some(NAME)
     }
 
     fn versions(&self) -> RangeInclusive<u32> {
@@ -262,21 +274,27 @@ impl AnyStateMachine for KvMachine {
         &mut self.0
     }
 
-    fn identity(&self) -> quorate::ApplicationIdentity {
-        quorate::ApplicationIdentity::of_server(*self.0.versions().end())
+    fn hooks(&self) -> Option<&dyn ExecutionHooks> {
+        Some(&self.0)
+    }
+
+    fn hooks_mut(&mut self) -> Option<&mut dyn ExecutionHooks> {
+        Some(&mut self.0)
     }
 
     fn default_describer(&self) -> Option<Describer> {
         Some(|command| quorate_store::command_name(command).to_ascii_uppercase())
     }
+}
 
+impl ExecutionHooks for Adapter {
     fn apply_metered(
         &mut self,
         context: &Context,
         command: &[u8],
         reply: &mut BytesMut,
     ) -> Duration {
-        self.0.change_in(context, |store| store.apply(context.time_ms, command, reply))
+        self.change_in(context, |store| store.apply(context.time_ms, command, reply))
     }
 
     fn apply_shared(
@@ -285,11 +303,19 @@ impl AnyStateMachine for KvMachine {
         command: Bytes,
         reply: &mut BytesMut,
     ) -> Duration {
-        self.0.change_in(context, |store| store.apply_shared(context.time_ms, &command, reply))
+        self.change_in(context, |store| store.apply_shared(context.time_ms, &command, reply))
     }
 
     fn query_metered(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> Duration {
-        self.0.answer(context, query, reply)
+        self.answer(context, query, reply)
+    }
+
+    fn query_mut(&mut self, at: &Context, query: &[u8], reply: &mut BytesMut) -> Option<Duration> {
+        quorate_store::is_trial(query).then(|| {
+            self.store.set_version(at.version);
+            self.interpreter.begin_batch(at.version);
+            self.store.run_trial(at.time_ms, query, &mut *self.interpreter, reply)
+        })
     }
 
     fn only_appends(&self) -> bool {
@@ -297,7 +323,7 @@ impl AnyStateMachine for KvMachine {
     }
 
     fn prefetch(&self, requests: &[&[u8]]) {
-        self.0.store.prepare(requests);
+        self.store.prepare(requests);
     }
 
     fn unresolved_commands(&self) -> Option<CommandFilter> {
@@ -310,10 +336,15 @@ impl AnyStateMachine for KvMachine {
         commands: &[&[u8]],
         room: usize,
     ) -> Vec<Option<Bytes>> {
-        let Adapter { store, interpreter, .. } = &mut self.0;
+        let Adapter { store, interpreter, .. } = self;
         store.set_version(context.version);
         interpreter.begin_batch(context.version);
         // Resolving leaves the store unchanged, so there are no events to publish.
         store.resolve(context.time_ms, commands, room, &mut **interpreter)
+    }
+
+    fn marks(&self) -> Option<(&'static [u8], CommandFilter)> {
+        // The server proposes that command as soon as it has a cluster.
+        Some((b"QKVIMG", is_initialize))
     }
 }

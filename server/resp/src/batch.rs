@@ -63,9 +63,11 @@ pub(crate) struct RequestBatch {
     pub(crate) bytes_max: usize,
     /// The total number of frames in `commands` and `large`.
     pub(crate) count: usize,
-    /// The number of frames up to and including the last write. The reads after that are safe to
-    /// retry.
+    /// The number of frames up to and including the last write, not counting scripts. The reads
+    /// after that are safe to retry.
     pub(crate) through_writes: usize,
+    /// The same for the last script.
+    pub(crate) through_scripts: usize,
     /// An upper bound on the pattern-matching steps needed to count the receivers of the batch's
     /// messages.
     pub(crate) match_steps: u64,
@@ -131,7 +133,9 @@ impl RequestBatch {
     pub(crate) fn push_command(&mut self, source: ReplySource, command: &Command<'_>) {
         self.sources.push(source);
         self.count += 1;
-        if command.is_write() {
+        if let Command::Eval(_) = command {
+            self.through_scripts = self.count;
+        } else if command.is_write() {
             self.through_writes = self.count;
         }
         self.requests += 1;
@@ -160,6 +164,7 @@ impl RequestBatch {
         self.arguments = 0;
         self.errors = 0;
         self.through_writes = 0;
+        self.through_scripts = 0;
         self.match_steps = 0;
     }
 

@@ -21,7 +21,6 @@ mod batch;
 mod clients;
 pub mod commands;
 mod connection;
-pub mod files;
 mod hard_limits;
 mod memory;
 mod next_action;
@@ -36,7 +35,6 @@ mod slow_log;
 mod statistics;
 #[cfg(test)]
 mod tests;
-pub mod tls;
 pub mod users;
 pub mod wire;
 

@@ -6,6 +6,7 @@
 
 use crate::admin::Call;
 use crate::commands::Spec;
+use crate::commands::wait::Wait;
 use quorate_store::Operation;
 use quorate_store::OwnedArgs;
 use std::time::Duration;
@@ -27,6 +28,8 @@ pub(crate) enum NextAction {
     Delay(Duration),
     /// Wait for the replica, then append the reply.
     Operate(Deferred),
+    /// Wait for other replicas, then append the reply.
+    Wait(Wait),
     /// Send the replies, stream a backup, and close.
     SendBackup,
     /// Wait as for [`NextAction::Delay`], send the replies, and close.

@@ -88,6 +88,12 @@ impl<'a, B: Backend> Renderer<'a, B> {
     async fn run_local(&mut self, local: Local, args: &OwnedArgs) -> Option<NextAction> {
         let next_action = local::run(self.session, local, args.args(), self.backend, self.out);
         tokio::task::yield_now().await;
+        // As in Redis, nothing blocks inside a transaction.
+        if let Some(NextAction::Wait(wait)) = next_action {
+            let copies = wait.count(self.session.written_slot, self.backend.clone()).await;
+            wait.reply(copies, &mut Writer::new(self.out, self.session.protocol));
+            return None;
+        }
         next_action
     }
 

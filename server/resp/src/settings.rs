@@ -36,7 +36,7 @@ pub struct Settings {
     /// If set, TCP connections move to this event loop while they send only store commands.
     pub event_loop: Option<Arc<EventLoop>>,
     /// What `CONFIG SET loglevel` changes; `None` if the process has no log.
-    pub log_filter: Option<&'static dyn LogFilter>,
+    pub log_filter: Option<Arc<dyn LogFilter>>,
 }
 
 impl Default for Settings {
@@ -60,7 +60,7 @@ impl Default for Settings {
 }
 
 /// The filter that decides which events the process logs.
-pub trait LogFilter: std::fmt::Debug + Sync {
+pub trait LogFilter: std::fmt::Debug + Send + Sync {
     /// Returns the filter in the form in which it was set.
     fn get(&self) -> String;
 

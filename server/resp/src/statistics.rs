@@ -7,6 +7,7 @@ use crate::clients::Clients;
 use crate::commands::table;
 use crate::hard_limits::HardLimitErrors;
 use crate::memory::{BufferScale, ClientMemory};
+use crate::scripts::Forecast;
 use crate::slow_log::SlowLog;
 use quorate::sockets::PendingLogins;
 use quorate::sockets::{Culprit, LockoutDetector};
@@ -48,6 +49,7 @@ pub struct Statistics {
     pub(crate) expired_before: AtomicU64,
     pub(crate) slow_log: SlowLog,
     pub(crate) clients: Clients,
+    pub(crate) forecast: Forecast,
     /// The connections that require a login but have not authenticated yet.
     pub(crate) pending_logins: PendingLogins,
     pub(crate) memory: Arc<ClientMemory>,
@@ -161,6 +163,7 @@ impl Statistics {
             expired_before: AtomicU64::new(0),
             slow_log: SlowLog::default(),
             clients: Clients::default(),
+            forecast: Forecast::default(),
             pending_logins: PendingLogins::default(),
             memory: Arc::new(ClientMemory::new(scale)),
             hard_limits: HardLimitErrors::default(),

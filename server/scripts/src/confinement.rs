@@ -1,6 +1,6 @@
 //! Sandboxes the worker process before it runs any scripts.
 //!
-//! Luau is a C++ interpreter that runs user-supplied code, so a bug in it could let a script take
+//! Lua is written in C and runs user-supplied code, so a bug in it could let a script take
 //! over the process. The process runs as the same OS user as the replica, so it could then read the
 //! replica's secret, keys and log. Once it has started, though, the worker only needs memory, a
 //! futex and clocks. We use seccomp(2) to make every other system call fail with `EPERM`.

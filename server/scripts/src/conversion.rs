@@ -5,9 +5,9 @@
 //! Replies are encoded as the store's tokens rather than as RESP. A reply that has no matching Lua
 //! type becomes a table with a single field, such as `ok` or `err`.
 
-use crate::interpreter::Limits;
+use crate::limits::Limits;
 use bytes::BytesMut;
-use mlua::{Error, Lua, MultiValue, Result, Table, Value};
+use mlua::{Error, Lua, Result, Table, Value};
 use quorate_store::{OwnedArgs, Token, format_shortest};
 
 /// Maximum nesting of tables in a reply or an encoded value.
@@ -24,23 +24,23 @@ pub(crate) fn number(value: &Value) -> Option<f64> {
 }
 
 /// Converts a number as x86 does, where NaN and numbers out of range become the lowest integer.
-fn truncate(number: f64) -> i64 {
+pub(crate) fn truncate(number: f64) -> i64 {
     if number < -(i64::MIN as f64) { number as i64 } else { i64::MIN }
 }
 
 /// Overwrites `args` with the arguments of `redis.call`. If they are invalid, appends an error to
 /// `reply` and returns `false`.
 pub(crate) fn take_arguments(
-    words: MultiValue,
+    words: impl ExactSizeIterator<Item = Result<Value>>,
     limits: &Limits,
     args: &mut OwnedArgs,
     reply: &mut BytesMut,
 ) -> Result<bool> {
     args.clear();
-    let mut error = words
-        .is_empty()
+    let mut error = (words.len() == 0)
         .then_some("ERR Please specify at least one argument for this redis lib call");
     for word in words {
+        let word = word?;
         match (&word, number(&word)) {
             (Value::String(text), _) => {
                 let text = text.as_bytes();

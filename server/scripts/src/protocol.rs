@@ -2,7 +2,7 @@
 //!
 //! Each consists of a tag and some frames, and goes through shared memory (`mailbox.rs`). In a
 //! message from a running script, the first frame holds the commands that the script queued without
-//! waiting for their results (see `statements.rs`), each as a frame of arguments. In a message that
+//! waiting for their results (see `calls.rs`), each as a frame of arguments. In a message that
 //! reports an outcome, the last frame holds the worker's total CPU time in nanoseconds.
 //!
 //! A batch's scripts cross to the worker together. It posts the outcome of one and goes on to the
@@ -30,7 +30,7 @@ pub(crate) const DONE_AND_FULL: u8 = 5;
 pub(crate) const ABORTED: u8 = 6;
 /// To the worker, after `DONE`: go on with the next script.
 pub(crate) const NEXT: u8 = 7;
-/// To the worker, after `CALL`: the script's turn will not come. The worker answers with `DONE`.
+/// To the worker, after `CALL`: stop the script. The worker answers with `DONE` or `DONE_AND_FULL`.
 pub(crate) const CANCEL: u8 = 8;
 
 pub(crate) const CRASHED: &str = "ERR the Lua interpreter crashed, so nothing was executed. The script probably ran out of \

@@ -1,7 +1,8 @@
 //! The main loop of the worker process, which receives its mailbox as its standard input.
 
+use crate::calls::Request;
 use crate::confinement::confine;
-use crate::interpreter::{IDLE_BYTES_MAX, Machine, Request};
+use crate::interpreter::{IDLE_BYTES_MAX, Machine};
 use crate::lookahead::known_reply;
 use crate::mailbox::{Mailbox, POLL_TIME, Side};
 use crate::meter::recent_thread_time;
@@ -46,7 +47,7 @@ struct Link {
 }
 
 impl Link {
-    /// See [`Execute`](crate::interpreter::Execute).
+    /// See [`Execute`](crate::calls::Execute).
     fn execute(&mut self, request: Request<'_>, reply: &mut BytesMut) -> Result<(), Aborted> {
         match request {
             Request::Call(args) if let Some(known) = known_reply(&self.known, args) => {
@@ -194,7 +195,9 @@ fn run_scripts(machine: &Machine, link: &RefCell<Link>, request: Args<'_>) -> io
             machine.run(sha, [keys, arguments.from(keys.len())], working_bytes, &mut reply);
         let mut link = link.borrow_mut();
         let next = match result {
-            _ if std::mem::take(&mut link.is_cancelled) => return link.answer(DONE, &[]),
+            _ if std::mem::take(&mut link.is_cancelled) => {
+                return link.answer(done(machine, 0), &[]);
+            }
             Err(text) => return link.answer(ABORTED, text.as_bytes()),
             Ok(()) => {
                 let post_until = (!rest.is_empty()).then_some(post_until);

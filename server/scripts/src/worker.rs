@@ -1,8 +1,8 @@
 //! The worker process that hosts the interpreter.
 //!
 //! We use a separate process because no interpreter checks its limits everywhere. For example,
-//! Luau's compiler overflows the stack on a 12 KB script, and a single call to `math.max` can take
-//! minutes. The replica kills the process when a script runs out of time, and the kernel limits its
+//! a long pattern overflows the stack of Lua's matcher, and a single call to `string.find` can take
+//! hours. The replica kills the process when a script runs out of time, and the kernel limits its
 //! memory. A crash only fails the script that was running.
 //!
 //! This is the replica's side. See `protocol.rs` for the messages, and `serve.rs` for the other
@@ -213,19 +213,24 @@ impl Worker {
     pub fn cancel(&mut self) -> bool {
         self.lookahead.cancel();
         if self.state == State::Ahead {
-            let started = Instant::now();
-            let check = &mut || match started.elapsed() < CANCEL_TIMEOUT {
-                true => Ok(()),
-                false => Err(io::ErrorKind::TimedOut.into()),
-            };
-            let mut tag = self.mailbox.receive(check).ok();
-            if tag == Some(CALL) {
-                tag = self.mailbox.ask(CANCEL, [], check).ok();
-            }
-            self.state = if tag == Some(DONE) { State::Idle } else { State::Unusable };
-            self.process.counted = self.reported_time();
+            self.stop(None);
         }
         self.is_usable()
+    }
+
+    /// Stops the script that is running. `tag` is that of its latest message, if we have read it.
+    fn stop(&mut self, tag: Option<u8>) {
+        let started = Instant::now();
+        let check = &mut || match started.elapsed() < CANCEL_TIMEOUT {
+            true => Ok(()),
+            false => Err(io::ErrorKind::TimedOut.into()),
+        };
+        let mut tag = tag.or_else(|| self.mailbox.receive(check).ok());
+        if tag == Some(CALL) {
+            tag = self.mailbox.ask(CANCEL, [], check).ok();
+        }
+        self.state = if tag == Some(DONE) { State::Idle } else { State::Unusable };
+        self.process.counted = self.reported_time();
     }
 
     /// Whether the process was killed from outside.
@@ -357,8 +362,9 @@ impl Worker {
             };
             // The worker's exit doesn't matter here. It may have crashed in a later script.
             let check = &mut || self.process.check_time(meter).map(drop);
-            let has_succeeded = commands.run_deferred(self.mailbox.first(), &mut execute, check)?;
+            let deferred = commands.run_deferred(self.mailbox.first(), &mut execute, check);
             if tag != CALL {
+                let has_succeeded = deferred?;
                 // The script would have stopped at a deferred command that fails, so that error
                 // replaces its result.
                 match self.mailbox.frames().nth(1).ok_or(CRASHED)? {
@@ -373,9 +379,11 @@ impl Worker {
                 return Ok(());
             }
 
-            if has_succeeded {
-                commands.run(self.mailbox.frames().skip(1), true, &mut execute)?;
-            }
+            let ran = match deferred {
+                Ok(true) => commands.run(self.mailbox.frames().skip(1), true, &mut execute),
+                failed => failed.map(drop),
+            };
+            ran.inspect_err(|_| self.stop(Some(CALL)))?;
             meter.limit = limit;
             self.send(CALL, [&commands.reply[..]], meter)?;
         }

@@ -1,12 +1,14 @@
 //! Connects the Redis front end to the replica in the same process.
 
+use crate::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
 use crate::node::disk::{call_bytes_max, only_add_data};
 use crate::node::health::Health;
 use quorate::admin::{self, Reply, Request};
 use quorate::front_end::{Absences, Commands};
-use quorate::status::{Availability, Report, RoleName, Status};
+use quorate::options::Durability;
+use quorate::status::{Availability, Copies, Report, RoleName, Status};
 use quorate::{Bytes, Consistency, Failure, Handle, NodeId, Reason, Slot};
-use quorate_cli::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
+use quorate_cli::point_in_time::now_ms;
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
 use quorate_resp::{AdminError, Administration, Introspection, Outages};
 use quorate_resp::{Backend, Freshness, Memory, SizeLimits, SubmitError, Topology};
@@ -481,9 +483,10 @@ impl Introspection for ReplicaBackend {
         );
 
         // As in Redis, an empty database has no line.
-        for (number, [keys, expiring]) in self.health.keyspace.counts().enumerate() {
+        for (number, [keys, expiring, deadline_ms]) in self.health.keyspace.counts().enumerate() {
             if keys > 0 {
-                let _ = write!(info, "db{number}:keys={keys},expires={expiring},avg_ttl=0\r\n");
+                let ttl = deadline_ms.saturating_sub(now_ms());
+                let _ = write!(info, "db{number}:keys={keys},expires={expiring},avg_ttl={ttl}\r\n");
             }
         }
         info
@@ -501,9 +504,12 @@ impl Introspection for ReplicaBackend {
         self.health.keyspace.expired.load(Ordering::Relaxed)
     }
 
-    fn acknowledged_replicas(&self) -> u32 {
-        let known = self.handle.status().configuration;
-        let voters = known.map_or(self.members.len(), |known| known.voters.len());
-        (voters / 2) as u32
+    fn is_durable(&self) -> bool {
+        self.handle.status().durability == Durability::PowerFailure
+    }
+
+    async fn copies(&self, slot: u64, wanted: Copies) -> Copies {
+        // A replica that has failed knows of none.
+        self.handle.copies(Slot(slot), wanted).await.unwrap_or_default()
     }
 }

@@ -4,9 +4,9 @@
 //! edits the file would otherwise see a clean restart and assume that it took effect.
 
 use super::problem;
+use crate::config::{Config, memory};
 use parking_lot::Mutex;
 use quorate::status::{Problem, Status};
-use quorate_cli::config::{Config, memory};
 
 /// What the configuration file says about the cluster. The default expects nothing.
 #[derive(Debug, Default)]

@@ -22,7 +22,7 @@ pub(super) fn export(health: &Arc<Health>) {
     let server = Arc::clone(health);
     health.replica.describe_service(move |service| {
         let memory = server.keyspace.memory();
-        service.keys = Some(server.keyspace.counts().map(|[keys, _]| keys as u64).sum());
+        service.keys = Some(server.keyspace.counts().map(|[keys, ..]| keys).sum());
         (service.data_bytes, service.data_bytes_max) = (Some(memory.used), Some(memory.max));
         // `quorate cluster` recognizes its replicas by their directories, even if they are unused.
         let directory = server.checked.directory.iter().flat_map(std::path::absolute);

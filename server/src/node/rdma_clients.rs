@@ -1,8 +1,8 @@
 //! The listener for Redis clients that connect over RDMA.
 
+use crate::config::ClientConfig;
 use anyhow::{Context as _, Result, ensure};
 use quorate::sockets::Port;
-use quorate_cli::config::ClientConfig;
 use quorate_resp::{Duplex, StreamListener};
 use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
 use quorate_transport_rdma::verbs::Library;

@@ -8,14 +8,15 @@ mod threads;
 
 pub use startup::check_files;
 
+use crate::config::{Config, memory};
 use crate::node::backend::ReplicaBackend;
 use crate::node::health::Health;
+use crate::random;
 use anyhow::Result;
 use credentials::check_exposure;
 use ports::{listen_as_sentinel, listen_over_rdma, raise_descriptor_limit};
 use quorate::sockets::{ClientThreads, EventLoop};
-use quorate::{BytesMut, NodeId, random, sockets};
-use quorate_cli::config::{Config, memory, permissions};
+use quorate::{BytesMut, NodeId, sockets};
 use quorate_resp as resp;
 use quorate_resp::pubsub::{self, Broker};
 use quorate_store::Command;
@@ -34,10 +35,10 @@ use std::time::Instant;
 pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
     check_exposure(config)?;
     // A bad file mode is not worth an outage, so we only warn here.
-    if let Err(error) = permissions::check_keys_are_private(config) {
+    if let Err(error) = config.check_keys_are_private() {
         tracing::warn!("{error}");
     }
-    permissions::warn_about_open_credentials(config);
+    config.warn_about_open_users();
     raise_descriptor_limit();
     let mut config = config.clone();
     config.limits.process_memory_bytes.get_or_insert_with(|| memory::available_bytes(1));

@@ -2,18 +2,18 @@
 //! backup.
 
 use super::commands::command_names;
+use crate::RedisServer;
+use crate::arguments::ReplayArgs;
 use crate::backup::expiry_note;
 use anyhow::{Context, Result, anyhow, ensure};
-use quorate::replay::{HistoryStart, PointInTime, Replay, ReplayError, Target};
-use quorate::{ApplicationIdentity, Slot};
-use quorate_cli::arguments::ReplayArgs;
+use quorate::Slot;
+use quorate::replay::{PointInTime, Replay, ReplayError, Target};
 use quorate_cli::backup_file::{Destination, check_replacement};
-use quorate_cli::offline::history_line;
 use quorate_cli::offline::log_command::{slot_range, value_kind_name};
+use quorate_cli::offline::{history_of, is_in_use, is_written_by};
 use quorate_cli::output::quantity;
 use quorate_cli::point_in_time::format_time;
 use quorate_machine::KvMachine;
-use quorate_pmem_log::{FileMedium, LogReader, OpenError};
 use quorate_store::Limits;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -78,21 +78,17 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
 
 /// Adds CLI-specific advice, and a hint if a running replica may have caused the error.
 fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
-    let is_running = matches!(FileMedium::open_read_only(directory), Err(OpenError::Locked { .. }));
-    let log = LogReader::open_live(directory).ok();
     match error {
         // The library's error only mentions slots, but the operator may have asked for a time.
-        ReplayError::TooEarly { .. }
-            if let Some(Ok(start)) = log.as_ref().map(HistoryStart::of) =>
-        {
+        ReplayError::TooEarly { .. } if let Some(history) = history_of(directory) => {
             anyhow!(
                 "cannot replay to that time: {}. Choose a later time, try another replica's \
                  directory, or restore a backup",
-                history_line(start)
+                history
             )
         }
         ReplayError::Application(_)
-            if log.is_some_and(|log| !ApplicationIdentity::of_log(&log).is_server()) =>
+            if matches!(is_written_by(directory, &RedisServer), Ok(false)) =>
         {
             anyhow!(
                 "{error}. A replay needs the application's state machine, so call \
@@ -113,7 +109,7 @@ fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
         | ReplayError::Missing { .. }
         | ReplayError::EndLost { .. }
         | ReplayError::Restore { .. }
-            if is_running =>
+            if is_in_use(directory) =>
         {
             anyhow!(
                 "{error}. The replica is running and changing its log, which may be the cause: \

@@ -1,15 +1,16 @@
 //! What `quorate restore` adds for the server: it checks that the data set loads, imports Redis RDB
 //! files, and creates local clusters.
 
+use crate::arguments::RestoreArgs;
 use crate::backup::{expiry_note, load, summarize};
+use crate::config::{Config, memory};
+use crate::local::cluster_directory::ClusterDirectory;
+use crate::local::manifest::{self, Manifest};
+use crate::{RedisServer, random};
 use anyhow::{Context, Result, anyhow, bail};
-use quorate::{Builder, random};
-use quorate_cli::arguments::RestoreArgs;
+use quorate::Builder;
 use quorate_cli::backup::Summary;
 use quorate_cli::backup_file::Tee;
-use quorate_cli::config::{Config, memory};
-use quorate_cli::local::cluster_directory::ClusterDirectory;
-use quorate_cli::local::manifest::{self, Manifest};
 use quorate_cli::offline::restore::{self, Input, print};
 use quorate_cli::output::{escape, quantity};
 use quorate_cli::progress::megabytes;
@@ -34,13 +35,12 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
     if let Some(directory) = &args.dir {
         return restore_local(args, input, directory);
     }
-    if rdb::version(input.start()).is_none() && !input.identify()?.1.is_server() {
-        return restore::run(args, input);
+    if rdb::version(input.start()).is_none() && !input.is_written_by(&RedisServer)? {
+        return restore::run(input, &args.config, &RedisServer);
     }
 
-    // A pipe can only be read once.
-    for path in args.config.iter().filter(|path| path.is_file()) {
-        if let Some(service) = Config::read_as_meant(path)?.common.replica.service {
+    for path in &args.config {
+        if let Some(service) = quorate_cli::config::service_of(path) {
             bail!(
                 "{}: it contains Redis data, but {} is for the service `{}`. Use a backup of that \
                  service, or the Redis server's configuration file",
@@ -53,8 +53,12 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
     let configs = args.config.iter().map(|path| Config::read(path));
     let configs = configs.collect::<Result<Vec<_>>>()?;
     restore(args, input, &configs)?;
-    restore::print_next_steps(&configs);
+    restore::print_next_steps(&with_defaults(&configs));
     Ok(ExitCode::SUCCESS)
+}
+
+fn with_defaults(configs: &[Config]) -> Vec<quorate::config::Config> {
+    configs.iter().map(Config::with_defaults).collect()
 }
 
 /// Restores a cluster for `quorate cluster`.
@@ -78,7 +82,7 @@ fn restore_local(args: &RestoreArgs, input: Input, directory: &Path) -> Result<E
 /// Writes the backup into the directories of these replicas.
 fn restore(args: &RestoreArgs, input: Input, configs: &[Config]) -> Result<()> {
     let started = Instant::now();
-    let members = restore::builders(configs)?;
+    let members = restore::builders(&with_defaults(configs))?;
     let failed = input.failure();
     if rdb::version(input.start()).is_some() {
         // A pipe can only be read once, so it gets a random identity.

@@ -37,6 +37,7 @@ mod tests;
 
 pub use atomic::scripts::{Aborted, Interpreter, Place, Script, Workspace, is_unresolved};
 pub use atomic::transaction::TRANSACTION_OVERHEAD_BYTES;
+pub use atomic::trials::{encode_trial, is_trial};
 pub use commands::{Keys, OPERATIONS, Operation, Timeout, VERSION, accepts, category};
 pub use data::collection::{Collection, Kind};
 pub use data::database::{DATABASES, Database, Item};

@@ -462,7 +462,8 @@ impl Store {
 
     /// Replaces a key's value, whatever its type, with a collection. Deletes the key if the
     /// collection is empty.
-    pub(crate) fn replace(&mut self, key: &[u8], event: &'static str, collection: Collection) {
+    pub(crate) fn replace(&mut self, key: &[u8], event: &'static str, mut collection: Collection) {
+        collection.drop_zero_signs();
         let len = collection.len();
         if len == 0 {
             self.delete(key);

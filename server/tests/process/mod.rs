@@ -14,9 +14,8 @@ use network::Network;
 use quorate::NodeId;
 use quorate::members::Configuration;
 use quorate::status::{RoleName, Status};
-use quorate_cli::admin;
-use quorate_cli::admin::init::{self, Grace, InitReply};
-use quorate_cli::config::{Config, MemberConfig, TransportKind};
+use quorate_cli::admin::init::{Grace, InitReply};
+use quorate_server::config::{Config, MemberConfig, TransportKind};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt::Write as _;
 use std::fs;
@@ -384,7 +383,7 @@ impl Cluster {
     /// Creates the cluster, without the grace period of `quorate init`.
     pub fn init(&self) {
         self.wait("a cluster", || {
-            let reply = init::request(&self.address(1), Grace::Skip).ok();
+            let reply = quorate_server::admin::init(&self.address(1), Grace::Skip).ok();
             reply.filter(|reply| !matches!(reply, InitReply::TryAgain(_)))
         });
     }
@@ -460,7 +459,7 @@ impl Cluster {
 
     /// Status of a replica, if it is reachable.
     pub fn report(&self, node: u16) -> Option<Status> {
-        admin::status(&self.address(node)).ok().map(Status::from)
+        quorate_server::admin::status(&self.address(node)).ok().map(Status::from)
     }
 
     pub fn reports(&self) -> Vec<Option<Status>> {

@@ -3,8 +3,7 @@
 use crate::{REPLICAS, STEP_TIMEOUT, client_port};
 use anyhow::{Context, Result};
 use quorate::status::{RoleName, Status};
-use quorate_cli::admin;
-use quorate_cli::admin::init::{self, Grace, InitReply};
+use quorate_cli::admin::init::{Grace, InitReply};
 use quorate_soft_roce::{Host, Lab, Program, Running};
 use quorate_support::server::client::Client;
 use std::collections::BTreeMap;
@@ -84,7 +83,7 @@ impl<'a> Cluster<'a> {
             self.start_replica(number)?;
         }
         self.wait("a cluster", || {
-            let reply = init::request(&self.address(1), Grace::Skip).ok();
+            let reply = quorate_server::admin::init(&self.address(1), Grace::Skip).ok();
             reply.filter(|reply| !matches!(reply, InitReply::TryAgain(_)))
         });
         self.leader();
@@ -196,7 +195,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn report(&self, number: u16) -> Option<Status> {
-        admin::status(&self.address(number)).ok().map(Status::from)
+        quorate_server::admin::status(&self.address(number)).ok().map(Status::from)
     }
 
     pub(crate) fn wait<T>(&self, what: &str, poll: impl FnMut() -> Option<T>) -> T {

@@ -4,7 +4,6 @@ use crate::REPLICAS;
 use crate::cluster::Cluster;
 use crate::redis::under_one_leader;
 use anyhow::{Result, ensure};
-use quorate_cli::admin;
 use quorate_soft_roce::{Count, Lab, Traffic};
 use quorate_support::server::client::{Client, Reply};
 use std::time::{Duration, Instant};
@@ -94,7 +93,11 @@ pub(crate) fn tcp_lost(lab: &Lab) -> Result<()> {
         }
         let request = quorate::admin::Request::Transfer { to: Some(follower.into()) };
         let leader = cluster.address(cluster.leader());
-        admin::Access::default().request(&leader, &request, Duration::from_secs(10))?;
+        quorate_server::admin::at(&[&leader]).access.request(
+            &leader,
+            &request,
+            Duration::from_secs(10),
+        )?;
         assert_eq!(client.insist("GET without"), Reply::text("tcp"));
         ensure!(cluster.transports() == Some((6, 0)), "a channel was closed");
 

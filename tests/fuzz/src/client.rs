@@ -103,7 +103,8 @@ fn welcome() -> ReplicaMessage {
         command_bytes_max: 1_000,
         election_timeout_us: 100_000,
         cluster: Default::default(),
-        application: ApplicationIdentity::of_server(1).encode(),
+        application: ApplicationIdentity::new(quorate::MachineKind::Raw, Some("store"), "", 1)
+            .encode(),
         streams: None,
     };
     if let ReplicaMessage::Welcome { cluster, .. } = &mut welcome {

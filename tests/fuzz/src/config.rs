@@ -1,6 +1,6 @@
 //! Fuzzes the configuration file parser.
 
-use quorate_cli::config::Config;
+use quorate_server::config::Config;
 
 /// Parses a configuration file. A valid one must round-trip.
 pub fn config(data: &[u8]) {

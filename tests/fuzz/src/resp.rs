@@ -110,7 +110,9 @@ impl Backend for Single {
 
     async fn read(&self, count: usize, queries: Bytes, _: Freshness) -> Result<Bytes, SubmitError> {
         self.run((count, &queries), |store, query, out| {
-            if !self.broker.query(query, out) {
+            if quorate_store::is_trial(query) {
+                store.run_trial(0, query, &mut (), out);
+            } else if !self.broker.query(query, out) {
                 store.query(0, query, out);
             }
         })
@@ -140,10 +142,6 @@ impl Introspection for Single {
 
     fn time_limit(&self) -> Duration {
         Duration::ZERO
-    }
-
-    fn acknowledged_replicas(&self) -> u32 {
-        1
     }
 }
 

@@ -72,6 +72,7 @@ impl Application for KeyValueStore {
 
         // A replica shares only large commands. These are all small, so use each path for half.
         let start = reply.len();
+        let machine = machine.hooks_mut().expect("the store has hooks");
         if command.len().is_multiple_of(2) {
             machine.apply_shared(context, Bytes::copy_from_slice(command), reply);
         } else {
@@ -98,7 +99,7 @@ fn versions(machine: &dyn AnyStateMachine, context: &Context) -> BytesMut {
     let [mut query, mut reply, mut header] = Default::default();
     Command::Transaction { writes: false, watches: watches.items(), commands: commands.items() }
         .encode(&mut query);
-    machine.query_metered(context, &query, &mut reply);
+    machine.methods().query(context, &query, &mut reply);
 
     Token::Array(1).encode(&mut header);
     reply.split_off(header.len())

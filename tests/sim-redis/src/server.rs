@@ -2,12 +2,12 @@
 
 use crate::host::{Socket, Stoppage};
 use quorate::{BytesMut, Handle, NodeId};
-use quorate_cli::config::OnFollower;
 use quorate_machine::{Keyspace, KvMachine};
 use quorate_resp::pubsub::{self, Broker, Dispatcher};
 use quorate_resp::scripts::Runner;
 use quorate_resp::users::Users;
 use quorate_resp::{Connection, RedisSession, Settings, Statistics};
+use quorate_server::config::OnFollower;
 use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::health::{Checked, Health};
 use quorate_simulator::{AnyStateMachine, Cluster};

@@ -42,7 +42,10 @@ pub trait Application: Send + Sync {
         command: &[u8],
         reply: &mut BytesMut,
     ) {
-        machine.apply_metered(context, command, reply);
+        match machine.hooks_mut() {
+            Some(hooks) => drop(hooks.apply_metered(context, command, reply)),
+            None => machine.methods_mut().apply(context, command, reply),
+        }
     }
 }
 
@@ -175,7 +178,7 @@ impl Instance {
     }
 
     pub(crate) fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
-        self.machine.unresolved_commands()
+        self.machine.hooks()?.unresolved_commands()
     }
 
     /// Resolves commands, and checks that the state is as before.
@@ -187,7 +190,9 @@ impl Instance {
         ledger: &Mutex<Ledger>,
     ) -> Vec<Option<Bytes>> {
         let context = &self.context(context);
-        let resolved = attempt(|| self.machine.resolve(context, commands, room));
+        let resolved = attempt(|| {
+            self.machine.hooks_mut().map_or_default(|it| it.resolve(context, commands, room))
+        });
         let problem = match resolved {
             Err(panic) => format!("panic: {panic}"),
             Ok(_) if self.checkpoint().map(serialize) != self.image => {

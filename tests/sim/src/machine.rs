@@ -6,7 +6,9 @@ use parking_lot::Mutex;
 use quorate_consensus::Slot;
 use quorate_consensus::session::{Ended, SessionInfo};
 use quorate_linearizability::{KvInput, KvOutput};
-use quorate_replica::{AnyStateMachine, AnyView, CheckpointView, Context, Effects, StateMachine};
+use quorate_replica::{
+    AnyStateMachine, AnyView, CheckpointView, Context, Effects, ExecutionHooks, StateMachine,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::ops::{Range, RangeInclusive};
@@ -608,10 +610,20 @@ impl AnyStateMachine for Resolving {
         &mut self.0
     }
 
+    fn hooks(&self) -> Option<&dyn ExecutionHooks> {
+        Some(&self.0)
+    }
+
+    fn hooks_mut(&mut self) -> Option<&mut dyn ExecutionHooks> {
+        Some(&mut self.0)
+    }
+}
+
+impl ExecutionHooks for SimMachine {
     fn unresolved_commands(&self) -> Option<fn(&[u8]) -> bool> {
         // A function pointer cannot capture the application's function, so we select all of the
         // application's commands.
-        self.0.application.as_ref()?.unresolved()?;
+        self.application.as_ref()?.unresolved()?;
         Some(|command| split_application(command).is_some())
     }
 
@@ -621,10 +633,10 @@ impl AnyStateMachine for Resolving {
         commands: &[&[u8]],
         room: usize,
     ) -> Vec<Option<Bytes>> {
-        let Some(application) = &mut self.0.application else { return Vec::new() };
+        let Some(application) = &mut self.application else { return Vec::new() };
         let parts = || commands.iter().map(|command| split_application(command));
         let own: Vec<&[u8]> = parts().flatten().map(|(_, command)| command).collect();
-        let mut replacements = application.resolve(context, &own, room, &self.0.ledger).into_iter();
+        let mut replacements = application.resolve(context, &own, room, &self.ledger).into_iter();
         parts().map(|parts| Some([parts?.0, &replacements.next()??].concat().into())).collect()
     }
 }

@@ -38,7 +38,7 @@ pub(super) fn measure(run: &mut Comparison) -> Result<()> {
     if run.includes(14) {
         call(&redis.address, "SAVE", "+OK")?;
         checkpoint::take(
-            &quorate_cli::admin::Cluster::at(&cluster.manifest.client_addresses()),
+            &quorate_server::admin::at(&cluster.manifest.client_addresses()),
             Duration::from_secs(300),
         )?;
         let ours = || restart(&mut cluster.replicas, &cluster.leader, keys);

@@ -85,8 +85,10 @@ fn with_slow_disk(args: &OverloadArgs, directory: &Path) -> Result<PathBuf> {
 fn measure(args: &OverloadArgs, offer: Offer, title: String) -> Result<Run> {
     let cluster = Scratch::start(&args.cluster, manifest(&args.cluster, "file"))?;
     let addresses = cluster.manifest.client_addresses();
-    let ballot =
-        || admin::leader(&admin::Cluster::at(&addresses).poll()).map(|(_, status)| status.ballot);
+    let ballot = || {
+        admin::leader(&quorate_server::admin::at(&addresses).poll())
+            .map(|(_, status)| status.ballot)
+    };
     let before = ballot();
 
     let closed_loop = Load {

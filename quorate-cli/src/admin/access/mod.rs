@@ -1,13 +1,10 @@
 //! [`Access`]: how a command reaches a cluster's replicas, and with which credentials.
 
-mod credentials;
 mod port;
-mod redis;
 
 use super::AdminError;
-use crate::config::Config;
-use crate::local::selection::Selection;
 use crate::output::escape;
+use crate::server::NoServer;
 use quorate::admin::{BackupPart, Error, Reply, Request};
 use quorate::status::{EVIDENCE_TIMEOUT, Report, Status};
 use quorate::{HostPort, NodeId, Secret};
@@ -18,7 +15,7 @@ use std::time::Duration;
 
 /// Timeout for connecting, for each write, and for optional replies. It is short so that one frozen
 /// replica does not delay the report on the others.
-const TIMEOUT: Duration = Duration::from_millis(1_000);
+pub const TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Added to the timeout of a poll at an admin port, whose handshake takes several round trips.
 const HANDSHAKE_MARGIN: Duration = Duration::from_millis(1_000);
 /// Timeout for a reply that the command needs in order to succeed. It allows for a busy host, and
@@ -33,12 +30,10 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
 pub type BackupParts = Box<dyn Iterator<Item = io::Result<BackupPart>>>;
 
 /// How to reach a cluster's replicas. Credentials are only ever sent through this value. The
-/// default uses the Redis port, with the credentials in the environment.
+/// default has none.
 #[derive(Debug, Default)]
 pub struct Access {
     pub(super) carrier: Carrier,
-    /// The local cluster that the replicas must belong to, if any.
-    pub(super) local: Option<Selection>,
     /// Whether a status keeps its control characters, because it is only printed as JSON.
     pub(super) is_verbatim: bool,
 }
@@ -48,13 +43,59 @@ pub struct Access {
 pub(super) enum Carrier {
     /// The admin port of any service.
     AdminPort(Secret),
-    /// The server's Redis port, with the file that names its credentials.
-    Redis(Option<Box<Config>>),
+    /// The server's client port.
+    ClientPort(Box<dyn ClientPort>),
 }
 
 impl Default for Carrier {
     fn default() -> Self {
-        Self::Redis(None)
+        Self::ClientPort(Box::new(NoServer))
+    }
+}
+
+/// A server's client port, which also takes admin requests. In each method, the replica works on
+/// the request for up to `timeout`, and we wait for up to `patience`.
+pub trait ClientPort: std::fmt::Debug + Send + Sync {
+    /// Returns the replica's answer to `request`.
+    ///
+    /// # Errors
+    /// If there is none.
+    fn request(
+        &self,
+        address: &str,
+        request: &Request,
+        timeout: Duration,
+        patience: Duration,
+    ) -> Result<Result<Reply, Error>, AdminError>;
+
+    /// Returns a [`Report`] as JSON.
+    ///
+    /// # Errors
+    /// If the replica sends none.
+    fn report(
+        &self,
+        address: &str,
+        request: &Request,
+        patience: Duration,
+    ) -> Result<Vec<u8>, AdminError>;
+
+    /// Starts a backup.
+    ///
+    /// # Errors
+    /// If the replica refuses.
+    fn backup(&self, address: &str, patience: Duration) -> Result<BackupParts, AdminError>;
+
+    /// Checks that the replica that sent `status` belongs to the selected cluster.
+    ///
+    /// # Errors
+    /// [`AdminError::OtherCluster`].
+    fn check(&self, _address: &str, _status: &Report) -> Result<(), AdminError> {
+        Ok(())
+    }
+
+    /// How to start the cluster, as a suffix for an error.
+    fn start_advice(&self) -> Option<String> {
+        None
     }
 }
 
@@ -79,9 +120,7 @@ impl Access {
             Carrier::AdminPort(secret) => {
                 port::call(&port::runtime()?, address, secret, request, timeout, patience)?
             }
-            Carrier::Redis(config) => {
-                redis::send(address, config.as_deref(), request, timeout, patience)?.outcome()?
-            }
+            Carrier::ClientPort(port) => port.request(address, request, timeout, patience)?,
         };
         outcome.map_err(failed)
     }
@@ -96,7 +135,10 @@ impl Access {
 
     /// Like [`Self::status`], but with a longer timeout, for commands that cannot continue without
     /// this replica.
-    pub(super) fn required_status(&self, address: &str) -> Result<Report, AdminError> {
+    ///
+    /// # Errors
+    /// [`AdminError`].
+    pub fn required_status(&self, address: &str) -> Result<Report, AdminError> {
         self.report(address, &Request::Status, REPLY_TIMEOUT)
     }
 
@@ -122,18 +164,16 @@ impl Access {
                     other => return Err(unexpected(&other)),
                 }
             }
-            Carrier::Redis(config) => {
-                let mut reply =
-                    redis::send(address, config.as_deref(), request, patience, patience)?;
-                serde_json::from_slice(&reply.document()?)
+            Carrier::ClientPort(port) => {
+                serde_json::from_slice(&port.report(address, request, patience)?)
             }
         };
         let status = json
             .map(|json| if self.is_verbatim { json } else { escape_json(json) })
             .and_then(serde_json::from_value)
-            .map_err(|error| AdminError::Reply(error.to_string()))?;
-        if let Some(local) = &self.local {
-            local.check(address, &status)?;
+            .map_err(|error| AdminError::unexpected(error))?;
+        if let Carrier::ClientPort(port) = &self.carrier {
+            port.check(address, &status)?;
         }
         Ok(status)
     }
@@ -147,11 +187,7 @@ impl Access {
         self.required_status(address)?;
         match &self.carrier {
             Carrier::AdminPort(secret) => port::backup(address, secret),
-            Carrier::Redis(config) => {
-                let config = config.as_deref();
-                redis::send(address, config, &Request::Backup, BACKUP_TIMEOUT, BACKUP_TIMEOUT)?
-                    .backup()
-            }
+            Carrier::ClientPort(port) => port.backup(address, BACKUP_TIMEOUT),
         }
     }
 
@@ -161,7 +197,7 @@ impl Access {
             Carrier::AdminPort(_) => {
                 status.admin_addresses.iter().map(|(node, address)| (*node, address)).collect()
             }
-            Carrier::Redis(_) => status.client_addresses().collect(),
+            Carrier::ClientPort(_) => status.client_addresses().collect(),
         }
     }
 
@@ -169,13 +205,13 @@ impl Access {
     pub(super) fn address_kind(&self) -> &'static str {
         match self.carrier {
             Carrier::AdminPort(_) => "admin",
-            Carrier::Redis(_) => "client",
+            Carrier::ClientPort(_) => "client",
         }
     }
 
-    /// Whether the replicas are known to be the Redis server's.
+    /// Whether the replicas are known to be the server's.
     pub(crate) fn is_server(&self) -> bool {
-        matches!(self.carrier, Carrier::Redis(_))
+        matches!(self.carrier, Carrier::ClientPort(_))
     }
 
     /// Appended to errors that don't say what to check.
@@ -189,7 +225,13 @@ impl Access {
 
     /// Appended to an error if no replica answers.
     pub(super) fn start_advice(&self) -> String {
-        self.local.as_ref().map_or_else(|| self.check_advice(), Selection::start_advice)
+        self.local_advice().unwrap_or_else(|| self.check_advice())
+    }
+
+    /// The same, if the cluster is a local one.
+    pub(super) fn local_advice(&self) -> Option<String> {
+        let Carrier::ClientPort(port) = &self.carrier else { return None };
+        port.start_advice()
     }
 }
 
@@ -204,7 +246,7 @@ fn failed(error: Error) -> AdminError {
 
 /// The error for a reply that does not fit its request.
 pub(super) fn unexpected(reply: &Reply) -> AdminError {
-    AdminError::Reply(format!("{reply:?}"))
+    AdminError::unexpected(format!("{reply:?}"))
 }
 
 /// Escapes the control characters in all strings and keys.
@@ -220,7 +262,10 @@ fn escape_json(json: Value) -> Value {
 }
 
 /// Opens a connection to a `HOST:PORT` address.
-pub(crate) fn dial(address: &str) -> io::Result<TcpStream> {
+///
+/// # Errors
+/// If the name doesn't resolve, or none of its addresses accepts.
+pub fn dial(address: &str) -> io::Result<TcpStream> {
     let address: HostPort = address.parse().map_err(io::Error::other)?;
     let resolved = address.to_string().to_socket_addrs().map_err(|error| {
         io::Error::other(format!("{error}; check the host name, and that the host is up"))
@@ -263,22 +308,5 @@ mod tests {
         assert_eq!(error.to_string(), r"\u{1b}[2K\rfine");
         let json = escape_json(serde_json::json!({ "a\n": ["\u{9b}", 1] }));
         assert_eq!(json, serde_json::json!({ r"a\n": [r"\u{9b}", 1] }));
-    }
-
-    #[test]
-    fn a_command_waits_longer_for_its_replica_than_a_poll_does() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let access = Access::default();
-        std::thread::scope(|scope| {
-            let command = scope.spawn(|| access.required_status(&address));
-            let (mut connection, _) = listener.accept().unwrap();
-            for _ in 0..2 {
-                assert!(matches!(access.status(&address), Err(AdminError::NoReply(_))));
-            }
-            io::Write::write_all(&mut connection, b"-ERR a late reply\r\n").unwrap();
-            let error = command.join().unwrap().unwrap_err().to_string();
-            assert!(error.contains("a late reply"), "{error}");
-        });
     }
 }

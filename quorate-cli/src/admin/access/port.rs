@@ -27,11 +27,11 @@ pub(super) fn call(
     let mut refusal = String::new();
     for secret in secret.alternatives() {
         match call_once(runtime, address, &secret, request, timeout, patience) {
-            Err(AdminError::Secret(reason)) => refusal = reason,
+            Err(AdminError::Denied(reason)) => refusal = reason,
             outcome => return outcome,
         }
     }
-    Err(AdminError::Secret(refusal))
+    Err(AdminError::Denied(refusal))
 }
 
 fn call_once(
@@ -51,8 +51,8 @@ fn call_once(
     });
     outcome.map_err(|error| match error.kind() {
         ErrorKind::TimedOut => AdminError::NoReply(TIMED_OUT.into()),
-        ErrorKind::PermissionDenied => AdminError::Secret(error.to_string()),
-        ErrorKind::InvalidData => AdminError::Reply(escape(&error.to_string())),
+        ErrorKind::PermissionDenied => AdminError::Denied(error.to_string()),
+        ErrorKind::InvalidData => AdminError::unexpected(escape(&error.to_string())),
         ErrorKind::UnexpectedEof => AdminError::Io(io::Error::other(error)),
         _ => AdminError::Io(error),
     })
@@ -92,6 +92,6 @@ mod tests {
 
         ask(Secret::new(new).or(old)).unwrap().unwrap();
         ask(Secret::new(old).or(new)).unwrap().unwrap();
-        assert!(matches!(ask(Secret::new(new)), Err(AdminError::Secret(_))));
+        assert!(matches!(ask(Secret::new(new)), Err(AdminError::Denied(_))));
     }
 }

@@ -36,7 +36,7 @@ pub fn text(polls: &[Poll]) -> String {
             Err(error) if error.is_rejection() => {
                 writeln!(out, "{:<width$}    - no access (see below)", poll.address)
             }
-            Err(error @ (AdminError::NotAReplica | AdminError::Reply(_))) => {
+            Err(error @ (AdminError::NotAReplica(_) | AdminError::Reply(_))) => {
                 writeln!(out, "{:<width$}    - {error}", poll.address)
             }
             Err(error) => writeln!(out, "{:<width$}    - unreachable: {error}", poll.address),

@@ -103,7 +103,8 @@ impl Tested {
             command_bytes_max: 1 << 20,
             election_timeout_us: 200_000,
             cluster: Cluster { id: 1, configuration: 1, members },
-            application: ApplicationIdentity::of_server(1).encode(),
+            application: ApplicationIdentity::new(crate::MachineKind::Raw, Some("store"), "", 1)
+                .encode(),
             streams: None,
         };
         self.state.on_greeting(Ok::<_, &str>(&welcome), self.now).unwrap();

@@ -94,6 +94,9 @@ impl Running<'_> {
             Operation::Ready { reply } => self.await_ready(reply, terms),
             Operation::AwaitTimeout { reply } => self.await_timeout(reply, terms),
             Operation::SafeToStop { reply } => self.await_safe_to_stop(reply, terms),
+            Operation::Copies { slot, wanted, reply } => {
+                self.parts.clients.copies.push(slot, wanted, reply);
+            }
             Operation::Checkpoint { reply } => {
                 let reply = self.parts.clients.deadlines.watch(reply, terms.long_deadline());
                 self.request_checkpoint(reply);

@@ -5,6 +5,7 @@ use crate::client::outcome::{Failure, Reason};
 use crate::events::store::Condition;
 use crate::node::requests::activation::ActivationRequest;
 use crate::node::requests::command_limit::LimitRequest;
+use crate::node::requests::copies::CopyWaiters;
 use crate::node::requests::lifecycle::Lifecycle;
 use crate::node::requests::log_reads::LogReads;
 use crate::node::requests::members::{DiskTest, MembersRequest};
@@ -17,6 +18,7 @@ pub(crate) struct Clients {
     pub(crate) sessions: Sessions,
     pub(crate) reads: Reads,
     pub(crate) log_reads: LogReads,
+    pub(crate) copies: CopyWaiters,
     /// The membership change that a caller waits for.
     pub(crate) members: Option<MembersRequest>,
     /// On the leader, the disk check for a membership change, whichever replica requested it.
@@ -39,6 +41,7 @@ impl Clients {
             sessions,
             reads: Reads::default(),
             log_reads: LogReads::default(),
+            copies: CopyWaiters::default(),
             members: None,
             disk_test: DiskTest::default(),
             limit: None,

@@ -48,6 +48,7 @@ pub(super) mod batch_buffer;
 pub(super) mod batcher;
 pub(super) mod clients;
 pub(super) mod command_limit;
+mod copies;
 pub(super) mod inbox;
 mod lifecycle;
 pub(super) mod log_reads;

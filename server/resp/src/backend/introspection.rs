@@ -1,5 +1,6 @@
 //! [`Introspection`]: what clients can ask about the server.
 
+use quorate::status::Copies;
 use quorate_machine::Memory;
 use std::time::Duration;
 
@@ -27,9 +28,20 @@ pub trait Introspection {
         0
     }
 
-    /// The number of replicas, not counting the leader, that hold every acknowledged write
-    /// (`WAIT`).
-    fn acknowledged_replicas(&self) -> u32;
+    /// Whether a replica's log survives a power failure.
+    fn is_durable(&self) -> bool {
+        false
+    }
+
+    /// See [`quorate::Handle::copies`]. The default suits an unreplicated backend.
+    fn copies(&self, _slot: u64, wanted: Copies) -> impl Future<Output = Copies> + Send {
+        async move {
+            if wanted.others > 0 {
+                std::future::pending().await
+            }
+            Copies { own: true, others: 0 }
+        }
+    }
 }
 
 /// The members that serve clients, with their addresses as `host:port`.

@@ -89,7 +89,7 @@ fn set(session: &RedisSession, pairs: Args<'_>, backend: &impl Backend) -> Resul
             let length = parse_integer(value).filter(|it| (0..=LEN_MAX as i64).contains(it));
             len_max = length.ok_or_else(|| invalid(&format!("between 0 and {LEN_MAX}")))? as usize;
         } else if is(name, "loglevel") {
-            let filter = session.settings.log_filter.ok_or_else(|| unsupported(name))?;
+            let filter = session.settings.log_filter.as_ref().ok_or_else(|| unsupported(name))?;
             log_level = Some((filter, String::from_utf8_lossy(value)));
         } else if is(name, "maxmemory-policy") {
             // The setup guides for job queues and JuiceFS tell users to set this policy. It is the
@@ -130,7 +130,7 @@ fn get(
         ("appendonly", "yes".to_owned()),
         ("command-time-limit", backend.time_limit().as_millis().to_string()),
         ("databases", DATABASES.to_string()),
-        ("loglevel", settings.log_filter.map_or_else(|| "nothing".into(), |it| it.get())),
+        ("loglevel", settings.log_filter.as_ref().map_or_else(|| "nothing".into(), |it| it.get())),
         ("maxclients", settings.max_clients.to_string()),
         ("maxmemory", backend.memory().max.to_string()),
         ("maxmemory-policy", "noeviction".to_owned()),

@@ -12,11 +12,12 @@ use crate::backend::{Backend, Freshness};
 use crate::commands::info;
 use crate::commands::quorate_command;
 use crate::commands::subscriptions;
+use crate::commands::wait::Wait;
 use crate::commands::{Local, Spec, lookup, sentinel, subcommands, table};
 use crate::next_action::{Deferred, NextAction};
 use crate::session::RedisSession;
 use crate::users::{DEFAULT_USER, User};
-use crate::wire::errors::{ErrorText, NOT_AN_INTEGER, SYNTAX_ERROR, wrong_arity};
+use crate::wire::errors::{ErrorText, SYNTAX_ERROR, wrong_arity};
 use crate::wire::keyword::is;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
@@ -98,7 +99,10 @@ pub(crate) fn run<B: Backend>(
             session.unwatch();
             writer.ok();
         }
-        Local::Wait => wait(args, backend.acknowledged_replicas(), &mut writer),
+        Local::Wait => match Wait::parse(args, backend) {
+            Ok(wait) => return Some(NextAction::Wait(wait)),
+            Err(text) => writer.error(&text),
+        },
     }
     None
 }
@@ -110,17 +114,6 @@ fn help(container: &str, writer: &mut Writer<'_>) {
     let container = container.to_ascii_uppercase();
     writer.simple(&format!("{container} <subcommand> [<arg> ...]. Subcommands are:"));
     known.iter().for_each(|(name, _)| writer.simple(&name.to_ascii_uppercase()));
-}
-
-/// `WAIT` returns immediately, because every acknowledged write is already durable on a quorum.
-fn wait(args: Args<'_>, replicas: u32, writer: &mut Writer<'_>) {
-    let (Some(_), Some(timeout)) = (parse_integer(args.at(1)), parse_integer(args.at(2))) else {
-        return writer.error(&NOT_AN_INTEGER);
-    };
-    if timeout < 0 {
-        return writer.error("ERR timeout is negative");
-    }
-    writer.int(i64::from(replicas));
 }
 
 fn time(writer: &mut Writer<'_>) {

@@ -17,6 +17,7 @@ pub(crate) mod quorate_command;
 pub(crate) mod sentinel;
 pub(crate) mod subscriptions;
 pub(crate) mod transaction;
+pub(crate) mod wait;
 
 use crate::pubsub::Kind;
 use crate::scripts;
@@ -634,6 +635,7 @@ static ROWS: &[Spec] = &[
     control("unsubscribe", -1, PUBSUB, Control::Unsubscribe(Kind::Channel)),
     local("unwatch", 1, TRANSACTION | FAST, Local::Unwatch),
     local("wait", 3, CONNECTION, Local::Wait),
+    local("waitaof", 4, CONNECTION, Local::Wait),
     Spec { keys: Keys::AllBut(0), ..control("watch", -2, TRANSACTION | READ | FAST, Control::Watch) },
 ];
 

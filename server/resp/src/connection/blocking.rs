@@ -7,18 +7,21 @@
 use super::Connection;
 use super::calls::{CallKind, CallResult, WATCH_INTERVAL};
 use crate::backend::{Backend, SubmitError};
+use crate::commands::wait::Wait;
 use crate::next_action::Blocking;
 use crate::pubsub::{Competitors, Waiter};
+use crate::wire::writer::Writer;
 use bytes::{Bytes, BytesMut};
 use quorate_store::OwnedArgs;
 use quorate_store::frame::{put_framed, take_bytes};
 use quorate_store::{Command, Items, Timeout, Token};
 use std::future::ready;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Longer timeouts are capped at this value, about 30 years.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
@@ -153,6 +156,29 @@ where
         }
     }
 
+    /// Carries out `WAIT` or `WAITAOF`, and appends the reply.
+    pub(super) async fn wait_for_copies(&mut self, wait: Wait) -> io::Result<()> {
+        let (slot, started) = (self.session.written_slot, Instant::now());
+        let deadline = started + wait.timeout.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
+        let mut stored = pin!(wait.until_stored(slot, self.backend.clone()));
+        // Most waits are so short that one write can send all replies.
+        let mut copies = timeout_at(deadline.min(started + WATCH_INTERVAL), &mut stored).await.ok();
+        if copies.is_none() && Instant::now() < deadline {
+            self.write_output().await?;
+            self.session.client.state().is_blocked = true;
+            self.wait(async { copies = Some(stored.await) }, deadline, 0).await?;
+            self.session.client.state().is_blocked = false;
+        }
+        let copies = match copies {
+            Some(copies) => copies,
+            None => wait.count(slot, self.backend.clone()).await,
+        };
+        if !self.session.muted {
+            wait.reply(copies, &mut Writer::new(&mut self.io.output.bytes, self.session.protocol));
+        }
+        Ok(())
+    }
+
     /// Encodes a command as a frame, ready to be submitted.
     fn encode(&self, command: &Command<'_>) -> Bytes {
         let mut out = BytesMut::new();
@@ -174,7 +200,7 @@ where
         // We must notice a disconnected client before the next attempt pops an element for it.
         // Yielding lets the runtime poll its sockets before this task continues. That way EOF takes
         // priority over the wake-up, even if both happened while this process was paused.
-        let mut due = std::pin::pin!(async {
+        let mut due = pin!(async {
             due.await;
             tokio::task::yield_now().await;
         });

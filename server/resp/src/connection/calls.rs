@@ -6,13 +6,14 @@
 
 use super::Connection;
 use super::duplex::Duplex;
-use crate::backend::{Backend, SubmitError, skip_frames};
+use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
 use crate::batch::RequestBatch;
 use crate::memory::Account;
+use crate::scripts::Forecast;
 use bytes::Bytes;
 use quorate::front_end::Commands;
-use quorate_store::Token;
 use quorate_store::frame::take_bytes;
+use quorate_store::{Token, encode_trial};
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
@@ -76,6 +77,8 @@ fn first_postponed(replies: &[u8]) -> Option<usize> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum CallKind {
     Reads,
+    /// Scripts and reads, which only need the log if a script changes something.
+    Trial,
     /// At least one of the commands is a write.
     Writes,
     /// One attempt of a blocking pop.
@@ -86,27 +89,39 @@ pub(super) enum CallKind {
 pub(super) struct Calls {
     /// The commands from the first one of the latest call on.
     frames: Bytes,
-    /// How many commands `frames` holds, and how many up to and including the last write.
+    /// How many commands `frames` holds, and how many up to and including the last write and the
+    /// last script.
     count: usize,
     through_writes: usize,
+    through_scripts: usize,
     /// How many commands the latest call has answered.
     answered: usize,
+    /// Whether that call was a trial that has stopped at a script that writes.
+    has_failed_trial: bool,
 }
 
 impl Calls {
     /// Takes the commands out of `batch`. The first call submits all of them.
     pub(super) fn new(batch: &mut RequestBatch) -> Self {
         let frames = batch.commands.split().freeze();
-        Self { frames, count: batch.count, through_writes: batch.through_writes, answered: 0 }
-    }
-
-    pub(super) fn frames(&self) -> &Bytes {
-        &self.frames
+        let RequestBatch { count, through_writes, through_scripts, .. } = *batch;
+        Self {
+            frames,
+            count,
+            through_writes,
+            through_scripts,
+            answered: 0,
+            has_failed_trial: false,
+        }
     }
 
     /// Once all writes have been answered, the remaining commands don't need the log.
-    pub(super) fn kind(&self) -> CallKind {
-        if self.through_writes > 0 { CallKind::Writes } else { CallKind::Reads }
+    fn kind(&self, forecast: &Forecast) -> CallKind {
+        match (self.through_writes, self.through_scripts) {
+            (0, 0) => CallKind::Reads,
+            (0, _) if forecast.expects_no_change(&self.frames) => CallKind::Trial,
+            _ => CallKind::Writes,
+        }
     }
 
     pub(super) fn on_answered(&mut self) {
@@ -118,11 +133,18 @@ impl Calls {
     }
 
     /// Drops the answered commands. Returns how many to submit next, and their frames.
-    pub(super) fn next_call(&mut self) -> (usize, Bytes) {
+    fn next_call(&mut self) -> (usize, Bytes) {
         let answered = std::mem::take(&mut self.answered);
+        if answered == 0 {
+            return (self.count, self.frames.clone());
+        }
         self.frames = skip_frames(&self.frames, answered);
         self.count -= answered;
         self.through_writes = self.through_writes.saturating_sub(answered);
+        self.through_scripts = self.through_scripts.saturating_sub(answered);
+        if std::mem::take(&mut self.has_failed_trial) {
+            return (self.count, self.frames.clone());
+        }
 
         // Commands that don't get executed go through the log for nothing, so we submit at most
         // twice as many as the previous call executed.
@@ -179,6 +201,31 @@ where
         Ok(())
     }
 
+    /// Makes the next call for the batch's commands.
+    pub(super) async fn call_next(&mut self, calls: &mut Calls) -> io::Result<CallResult> {
+        let (count, commands) = calls.next_call();
+        let mut kind = calls.kind(&self.session.statistics.forecast);
+        if kind == CallKind::Trial {
+            let mut outcome = self.call(kind, count, &commands).await?;
+            self.session.statistics.forecast.learn(&commands, &outcome.replies, true);
+            let Some(offset) = first_postponed(&outcome.replies) else { return Ok(outcome) };
+            // The rest of the batch goes through the log at once, or scripts that write now and then
+            // would each take two round trips.
+            calls.through_writes = calls.through_scripts;
+            if offset > 0 {
+                calls.has_failed_trial = true;
+                outcome.replies.truncate(offset);
+                return Ok(outcome);
+            }
+            kind = CallKind::Writes;
+        }
+        let outcome = self.call(kind, count, &commands).await?;
+        if calls.through_scripts > 0 {
+            self.session.statistics.forecast.learn(&commands, &outcome.replies, false);
+        }
+        Ok(outcome)
+    }
+
     /// Passes `count` commands from the batch to the backend. The outcome may hold replies for only
     /// the first few commands, but always for at least one.
     pub(super) async fn call(
@@ -204,8 +251,8 @@ where
         }
 
         loop {
-            let mut outcome = if call == CallKind::Reads {
-                self.read(count, commands).await?
+            let mut outcome = if matches!(call, CallKind::Reads | CallKind::Trial) {
+                self.read(call, count, commands).await?
             } else {
                 self.write(call, count, commands.clone().into(), Attempt::after(failed_at)).await?
             };
@@ -218,7 +265,9 @@ where
 
             // The leader postpones a script if the current log entry has no time or space left for
             // it.
-            let Some(offset) = first_postponed(&outcome.replies) else {
+            let Some(offset) =
+                first_postponed(&outcome.replies).filter(|_| call != CallKind::Trial)
+            else {
                 return Ok(outcome);
             };
             if offset > 0 {
@@ -288,6 +337,7 @@ where
         let was_executed = matches!(outcome.error, None | Some((SubmitError::Unknown(_), _)));
         if was_executed && !(call == CallKind::Pop && outcome.is_nil()) {
             self.account.on_write();
+            self.session.written_slot = self.backend.applied_slot();
         }
         Ok(outcome)
     }
@@ -391,8 +441,18 @@ where
     /// Executes reads. If there is no memory for the replies, the reads are retried once memory is
     /// available. They are also retried, at most once, if they may have overtaken a subscription
     /// (see `pubsub/position.rs`).
-    async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<CallResult> {
-        let freshness = self.session.freshness;
+    async fn read(
+        &mut self,
+        call: CallKind,
+        count: usize,
+        queries: &Bytes,
+    ) -> io::Result<CallResult> {
+        let trial = (call == CallKind::Trial).then(|| encode_trial(queries));
+        let (count, queries, freshness) = match &trial {
+            // A script that finds nothing to change must not have missed an earlier write.
+            Some(trial) => (1, trial, Freshness::Linearizable),
+            None => (count, queries, self.session.freshness),
+        };
         let mut starts = Some(self.backend.broker().starts());
         loop {
             let mut answered = pin!(self.backend.read(count, queries.clone(), freshness));
@@ -418,7 +478,9 @@ where
 
             let bytes = self.held_bytes() + result.as_ref().map_or(0, Bytes::len);
             if self.account.fits(bytes) {
-                return Ok(result.into());
+                // A trial's only reply holds the replies to its commands.
+                let unwrap = |it: Bytes| it.slice_ref(take_bytes(&mut &it[..]).unwrap_or_default());
+                return Ok(if trial.is_some() { result.map(unwrap) } else { result }.into());
             }
 
             drop(result);

@@ -250,6 +250,7 @@ where
             NextAction::Operate(deferred) => {
                 quorate_command::complete(deferred, session, backend, output).await
             }
+            NextAction::Wait(wait) => self.wait_for_copies(wait).await?,
             NextAction::SendBackup => {
                 self.send_replies().await?;
                 if let Err(error) = self.send_backup().await? {
@@ -384,7 +385,7 @@ where
             // Boxed, because otherwise every connection would reserve memory for this future.
             Box::pin(self.block(*blocking)).await?
         } else {
-            self.call(calls.kind(), self.batch.count, calls.frames()).await?
+            self.call_next(&mut calls).await?
         };
 
         // Merge the backend's replies with the local ones, in the order of the requests.
@@ -401,8 +402,7 @@ where
                     // stays bounded by a single call.
                     drop(result);
                     self.write_output().await?;
-                    let (count, frames) = calls.next_call();
-                    result = self.call(calls.kind(), count, &frames).await?;
+                    result = self.call_next(&mut calls).await?;
                 }
                 calls.on_answered();
             }

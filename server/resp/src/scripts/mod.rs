@@ -2,14 +2,17 @@
 //!
 //! A script is forwarded to the leader like any other write. The leader's `Runner` executes it in a
 //! child process before it is committed, and only the script's writes and its reply go into the
-//! log. Other replicas never run the script, and it is not run again after a restart. See
+//! log. Other replicas never run the script, and it is not run again after a restart. A script that
+//! changes nothing usually skips the log, and runs as a read on the client's replica. See
 //! `docs/internals/design.md` for the reasons.
 
+mod forecast;
 #[cfg(feature = "scripts")]
 mod runner;
 
 use crate::commands::Form;
 use crate::wire::errors::{ErrorText, NOT_AN_INTEGER};
+pub(crate) use forecast::Forecast;
 use quorate_store::{Args, Command, Items, Script, parse_integer};
 #[cfg(feature = "scripts")]
 pub use runner::{Runner, serve_scripts};

@@ -1,9 +1,9 @@
 //! [`Runner`] passes scripts to the interpreter, and executes the commands that they call with the
 //! calling user's permissions.
 //!
-//! The store calls the runner only on the leader, while it executes a batch ahead of the commit
-//! (`Store::resolve`). The runner is the glue between two crates: the store has no interpreter, and
-//! the interpreter knows nothing about the command table or users.
+//! The store calls the runner on the leader before a commit (`Store::resolve`), and on any replica
+//! for a read (`Store::run_trial`). The runner is the glue between two crates: the store has no
+//! interpreter, and the interpreter knows nothing about the command table or users.
 
 use super::NO_SCRIPT;
 use crate::audit;
@@ -32,7 +32,7 @@ pub fn serve_scripts() -> io::Result<()> {
     quorate_scripts::serve(REDIS_VERSION)
 }
 
-/// Runs the cluster's scripts while this replica is the leader.
+/// Runs this replica's scripts.
 #[derive(Debug)]
 pub struct Runner {
     users: Arc<Users>,
@@ -164,9 +164,9 @@ impl Runner {
                      allows seccomp filters"
                 );
                 format!(
-                    "TRYAGAIN the leader cannot start its script worker process: {error}. Retry, \
-                     and if this persists, check the memory and process limits on the leader's \
-                     host, and that it allows seccomp filters"
+                    "TRYAGAIN a replica cannot start its script worker process: {error}. Retry, \
+                     and if this persists, check the memory and process limits on the replicas' \
+                     hosts, and that they allow seccomp filters"
                 )
                 .into()
             },

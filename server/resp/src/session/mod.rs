@@ -114,6 +114,8 @@ pub struct RedisSession {
     /// The last active application version that we saw. The version never decreases, so we
     /// only ask the backend again when a command needs a newer one.
     pub(crate) active_version: u32,
+    /// A slot that includes all of this connection's writes.
+    pub(crate) written_slot: u64,
     /// Present while there are subscriptions.
     pub(crate) subscriber: Option<Subscriber>,
     transaction: Option<Transaction>,
@@ -151,6 +153,7 @@ impl RedisSession {
             muted: false,
             freshness: Freshness::Linearizable,
             active_version: 1,
+            written_slot: 0,
             subscriber: None,
             transaction: None,
             watches: PackedItems::default(),

@@ -196,7 +196,7 @@ async fn connection_and_server_commands() {
     c.check("CLIENT ID", ":1\r\n").await;
     c.check("CONFIG GET save", "*2\r\n$4\r\nsave\r\n$0\r\n\r\n").await;
     c.check("CONFIG GET appendonl?", "*2\r\n$10\r\nappendonly\r\n$3\r\nyes\r\n").await;
-    c.check("WAIT 1 0", ":1\r\n").await;
+    c.check("WAIT 0 0", ":0\r\n").await;
     c.check("QUORATE STATUS", "$17\r\n{\"role\":\"leader\"}\r\n").await;
     // An exporter for Prometheus and `redis-cli --stat` need these fields.
     c.send(b"INFO\r\nQUIT\r\n").await;

@@ -201,7 +201,11 @@ impl Backend for Single {
         self.0.stale_reads.fetch_add(usize::from(freshness == Freshness::Stale), Ordering::SeqCst);
         drop(self.0.before_reads.lock().await);
         let replies = self.run(count, &queries, |store, now, query, out| {
-            if !self.0.broker.query(query, out) {
+            if quorate_store::is_trial(query) {
+                let mut runner = self.0.runner.lock();
+                quorate_store::Interpreter::begin_batch(&mut *runner, self.application_version());
+                store.run_trial(now, query, &mut *runner, out);
+            } else if !self.0.broker.query(query, out) {
                 store.query(now, query, out);
             }
         });
@@ -249,10 +253,6 @@ impl Introspection for Single {
 
     fn time_limit(&self) -> Duration {
         self.store().time_limit()
-    }
-
-    fn acknowledged_replicas(&self) -> u32 {
-        1
     }
 }
 

@@ -86,10 +86,10 @@ const RULES: [(char, &str, &str); 9] = [
     ('f', "'b';'B';'>h';'<H';'>i3';'<I4';'>i';'>d';'>I6'", ""),
 ];
 
-/// Pieces that a mutation inserts. Some are syntax that only Luau has.
+/// Pieces that a mutation inserts.
 const FRAGMENTS: &str = "nil;...;-;..;#;(0/0);(1/0);2^53;-2^31;1e308;_G;cjson.null;redis;{};,;\
     setmetatable({}, {__index = error, __len = error, __concat = error, __lt = pcall});\
-    ('x'):rep(1e5);unpack;getmetatable;function(...) return ... end;`{1}`;:: any;if 1 then 2 else 3";
+    ('x'):rep(1e5);unpack;getmetatable;function(...) return ... end;struct.pack;struct.unpack;-2^31, 2^31 - 1";
 
 fn pick<'a>(random: &mut Prng, choices: &'a str) -> &'a str {
     let count = choices.split(';').count() as u64;

@@ -74,7 +74,9 @@ impl Leader {
         let apply = |command| {
             let mut reply = BytesMut::new();
             self.store.apply(1, effects.next().flatten().as_deref().unwrap_or(command), &mut reply);
-            match Token::take(&mut &reply[..]).expect("a reply") {
+            let mut rest = &reply[..];
+            let mut tokens = std::iter::from_fn(|| Token::take(&mut rest));
+            match tokens.find(|it| *it != Token::Unchanged).expect("a reply") {
                 Token::Postponed => None,
                 Token::Int(number) => Some(number.to_string()),
                 Token::Error(text) | Token::HardLimit(text) | Token::Bulk(text) => {

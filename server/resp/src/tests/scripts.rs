@@ -52,7 +52,7 @@ async fn writes_of_a_script_are_one_transaction() {
                   redis.call('set', ARGV[1], redis.call('get', KEYS[1]) * 2, 'ex', 9) \
                   return redis.call('pttl', KEYS[1])";
     eval(&mut c, script, "1 a b", ":70000\r\n").await;
-    assert_eq!(backend.take_calls(), (1, 0));
+    assert_eq!(backend.take_calls().0, 1);
     c.check("MGET a b", "*2\r\n$1\r\n6\r\n$2\r\n12\r\n").await;
     c.check("PTTL b", ":9000\r\n").await;
 }
@@ -66,7 +66,7 @@ async fn errors_name_their_cause_and_keep_earlier_writes() {
         ("return redis.pcall('incr', 'text').err", "$43\r\nERR value is not an integer"),
         ("local ok, e = pcall(redis.call, 'incr', 'text') return e", "$43\r\nERR value is not"),
         ("return 1 +", "-ERR Error compiling script (new function): user_script:1: "),
-        ("redis.call('del', 'a') --\0\nreturn 1", "-ERR Error compiling script"),
+        ("\x1bLuaQ", "-ERR Error compiling script (new function): attempt to load a binary"),
         ("error('mine')", "-ERR user_script:1: mine\r\n"),
         ("return redis.call('multi')", "-ERR This Redis command is not allowed from script"),
         ("return redis.call('nosuch')", "-ERR Unknown Redis command called from script"),
@@ -119,8 +119,11 @@ async fn a_command_whose_reply_is_discarded_fails_at_its_place() {
         ),
         (format!("local x = 0 pcall(function() {failing} x = 1 end) return x"), caught),
         (format!("local x = 0 xpcall(function() {failing} x = 1 end, type) return x"), caught),
-        // Luau's conditional expression looks like a statement.
-        (format!("return if true then {later} else 7"), ":1\r\n"),
+        (
+            format!("local function f() return {later} end f() return redis.call('ping').ok == 1"),
+            "$-1\r\n",
+        ),
+        (format!("local function f() return {later} end return f() + 1"), ":2\r\n"),
     ] {
         let mut c = Client::connect(&Single::new(1));
         c.check("SET text abc", "+OK\r\n").await;
@@ -171,21 +174,23 @@ async fn scripts_are_remembered_by_their_hash() {
 async fn scripts_do_not_affect_each_other() {
     let mut c = Client::connect(&Single::new(1));
     for script in [
-        "x = 1 string.len = nil redis.call = nil math = nil",
+        "x = 1",
+        "string.len = nil",
         "getmetatable('').__index = nil",
+        "getmetatable('').__index.len = nil",
         "_G.tostring = nil",
         "rawset(string, 'len', 1)",
         "table.insert(redis, 'leak')",
         "getmetatable(_G).__index = nil",
         "setmetatable(redis, {})",
+        "cjson.new().encode = nil",
+        "rawget(_G, 'math').floor = nil",
+        "select(2, pairs(math)).floor = nil",
+        "for _, it in pairs(_G) do if it == math then it.floor = nil end end",
+        "table.foreach(_G, function(_, it) if it == math then it.floor = nil end end)",
     ] {
-        let words = ["EVAL", script, "0"];
-        c.send(&encode(&words)).await;
-        c.send(b"PING\r\n").await;
-        let mut rest = Vec::new();
-        while !rest.ends_with(b"+PONG\r\n") {
-            c.stream.read_buf(&mut rest).await.expect("open");
-        }
+        let caught = format!("return select(2, pcall(function() {script} end)):sub(-16)");
+        eval(&mut c, &caught, "0", "$16\r\na readonly table\r\n").await;
     }
     let script = "return {rawget(_G, 'x') == nil and redis[1] == nil, ('abc'):len(), tostring(math.floor(1.5)), \
                   redis.call('exists', 'a')}";
@@ -290,12 +295,95 @@ async fn long_endless_scripts_are_stopped() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_script_that_overwhelms_the_compiler_fails_alone() {
-    let deep = format!("{}a{}", "(".repeat(100), format!("){}", ".a".repeat(600)).repeat(100));
-    let folded: String = (0..12_000).map(|number| format!("`{{a}}{number}`,")).collect();
-    for body in [deep, format!("{{{folded}}}")] {
-        check_stopped(&format!("local a = '{}' return {body}", "x".repeat(100_000))).await;
+async fn a_script_that_crashes_the_interpreter_fails_alone() {
+    check_stopped("return ('a'):rep(3e5):find(('a?'):rep(3e5))").await;
+}
+
+#[tokio::test]
+async fn garbage_does_not_count_against_the_memory_limit() {
+    let script = "local live, s = {}, ('x'):rep(1e6) for i = 1, 2e4 do live[i] = {} end \
+                  for i = 1, 300 do local garbage = i .. s end return #live";
+    let mut c = Client::connect(&Single::new(1));
+    c.check("CONFIG SET maxmemory 1mb", "+OK\r\n").await;
+    eval(&mut c, script, "0", ":20000\r\n").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_worker_holds_many_scripts() {
+    let mut c = Client::connect(&Single::new(1));
+    for number in 0..9_000 {
+        eval(&mut c, &format!("return {number}"), "0", &format!(":{number}\r\n")).await;
     }
+}
+
+/// Runs a script often, and returns how many of the runs went through the log.
+async fn logged_runs(c: &mut Client, backend: &Single, command: &str, script: &str) -> usize {
+    backend.take_calls();
+    for _ in 0..20 {
+        call(c, &[command, &format!("{script} return 1"), "0"], ":1\r\n").await;
+    }
+    backend.take_calls().0
+}
+
+#[tokio::test]
+async fn scripts_that_change_nothing_skip_the_log() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    // Only the first run is logged, because it caches the script.
+    assert_eq!(logged_runs(&mut c, &backend, "EVAL_RO", "redis.call('get', 'lock')").await, 1);
+    for script in [
+        "redis.call('set', 'lock', 'mine', 'nx', 'px', 9000)",
+        "if redis.call('setnx', 'lock', 'mine') == 1 then redis.call('pexpire', 'lock', 9) end",
+        "redis.call('del', 'a') redis.call('lpop', 'a') redis.call('zremrangebyscore', 'a', 0, 1)",
+        "redis.pcall('incr', 'lock')",
+    ] {
+        assert_eq!(logged_runs(&mut c, &backend, "EVAL", script).await, 4, "{script}");
+    }
+    assert!(backend.0.freshness.lock().iter().all(|it| *it == Freshness::Linearizable));
+}
+
+/// Each of these counts no modification of a key, or could be mistaken for a no-op.
+#[tokio::test]
+async fn a_script_that_starts_to_write_takes_effect_once() {
+    for (write, probe, expected) in [
+        ("'incr', 'n'", "GET n", "$1\r\n1\r\n"),
+        ("'flushall'", "DBSIZE", ":0\r\n"),
+        ("'xreadgroup', 'group', 'g', 'c', 'streams', 's', '>'", "XACK s g 1-1", ":1\r\n"),
+        ("'pexpire', 'k', 1000, 'gt'", "PTTL k", ":1000\r\n"),
+    ] {
+        let backend = Single::new(1);
+        let mut c = Client::connect(&backend);
+        c.send(b"XADD s 1-1 f v\r\nXGROUP CREATE s g 0\r\nSET k v PX 5000\r\n").await;
+        c.expect("$3\r\n1-1\r\n+OK\r\n+OK\r\n").await;
+        let script = format!("if ARGV[1] then local _ = redis.call({write}) end return 1");
+        for _ in 0..12 {
+            eval(&mut c, &script, "0", ":1\r\n").await;
+        }
+        // No command tells the store that this time has passed.
+        backend.0.now_ms.store(4_500, Ordering::SeqCst);
+        backend.take_calls();
+
+        let [idle, busy] = [encode(&["EVAL", &script, "0"]), encode(&["EVAL", &script, "0", "x"])];
+        c.send(&[&idle[..], &busy, &idle, &idle, &idle].concat()).await;
+        c.expect(&":1\r\n".repeat(5)).await;
+        assert_eq!(backend.take_calls(), (1, 1), "{write}");
+        c.check(probe, expected).await;
+    }
+}
+
+#[tokio::test]
+async fn a_trial_expires_no_key() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    let read = ["EVAL_RO", "return redis.call('exists', 'k')", "0"];
+    c.check("SET k v PX 10", "+OK\r\n").await;
+    call(&mut c, &read, ":1\r\n").await;
+    backend.0.now_ms.store(20, Ordering::SeqCst);
+    call(&mut c, &read, ":1\r\n").await;
+    c.check("EXISTS k", ":1\r\n").await;
+    backend.set_time(20);
+    call(&mut c, &read, ":0\r\n").await;
 }
 
 #[tokio::test]
@@ -375,7 +463,7 @@ async fn numbers_become_text_as_in_valkey() {
     eval(&mut Client::connect(&Single::new(1)), "return 1e19", "0", ":-9223372036854775808").await;
 }
 
-/// Plain Luau gives another result for each of these, without an error.
+/// `tests/system/differential/scripts.lua` has more.
 #[tokio::test]
 async fn lua_behaves_as_in_valkey() {
     check_texts(&[
@@ -386,7 +474,11 @@ async fn lua_behaves_as_in_valkey() {
         ("return (('a g%g'):gsub('%g%%g', '-'))", "a -"),
         ("return tostring(math.log(8, 2))", "2.0794415416798"),
         ("math.randomseed(1) return math.random(100) .. ' ' .. math.random(1, 100)", "5 46"),
-        ("return type(rawget(_G, '__statement'))", "nil"),
+        ("return 'a\0b' .. #{1, nil, 3, nil}", "a\0b1"),
+        (
+            "return select(2, pcall(function() return bit.bor() end))",
+            "user_script:1: bad argument #1 to 'bor' (number expected, got no value)",
+        ),
         (
             "redis.call('sadd', 's', 'b', 'c', 'a') \
              return table.concat(redis.call('sort', 's', 'by', 'nosort'))",

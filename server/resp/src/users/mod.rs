@@ -27,11 +27,11 @@ pub(crate) mod permissions;
 
 pub use error::{RuleError, UsersError};
 
-use crate::files;
 use crate::wire::writer::Writer;
 use hex::FromHex;
 use parking_lot::{RwLock, RwLockReadGuard};
 use permissions::{Call, Patterns, Permissions};
+use quorate::files;
 use quorate_store::category::{ADMIN, Categories, DANGEROUS, SLOW};
 use quorate_store::{Args, category};
 use sha2::{Digest, Sha256};

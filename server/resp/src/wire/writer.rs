@@ -131,7 +131,7 @@ impl<'a> Writer<'a> {
             Token::Groups(length) => self.array(length as usize),
             Token::Pair if is_resp3 => self.array(2),
             Token::Group if !is_resp3 => self.array(2),
-            Token::Pair | Token::Group => {}
+            Token::Pair | Token::Group | Token::Unchanged => {}
             Token::Boolean(flag) if is_resp3 => self.line(b'#', if flag { b"t" } else { b"f" }),
             Token::BigNumber(text) if is_resp3 => self.line(b'(', text),
             Token::Verbatim(text) if is_resp3 => {

@@ -1,12 +1,13 @@
 //! Checks that the server's ports are protected, and that its credential files stay usable.
 
+use crate::config::Config;
 use crate::node::health::Health;
 use anyhow::{Context, Result, bail};
 use quorate::config::{ReplicaConfig, read_secret};
 use quorate::{HostPort, Secret, sockets};
-use quorate_cli::config::Config;
 use quorate_resp as resp;
 use quorate_resp::users::Users;
+use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,5 +107,7 @@ fn check_credentials(config: &Config) -> Result<Option<Secret>> {
 /// Whether this process has run out of file descriptors, in which case an error says nothing about
 /// a particular file. We test this with `/`, because it always exists.
 fn is_out_of_descriptors() -> bool {
-    std::fs::File::open("/").is_err_and(|error| resp::files::is_shortage(&error))
+    std::fs::File::open("/").is_err_and(|error| {
+        matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+    })
 }

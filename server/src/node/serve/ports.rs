@@ -1,9 +1,9 @@
 //! Opens the server's ports, and limits their connections to the available file descriptors.
 
+use crate::config::{CONNECTIONS_MAX, ClientConfig, Config};
 use anyhow::{Result, anyhow};
 use quorate::HostPort;
 use quorate::sockets::{self, Listener};
-use quorate_cli::config::{CONNECTIONS_MAX, ClientConfig, Config};
 use quorate_resp as resp;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io;
@@ -27,7 +27,7 @@ pub(super) fn listen(
 pub(super) fn listen_as_sentinel(config: &Config) -> Result<Option<(Listener, u16)>> {
     let Some(address) = config.sentinel_port()? else { return Ok(None) };
     let setting = format!("{} plus client.sentinel_port_offset", config.client_port()?.0);
-    let listener = listen("Sentinel clients", &address, &setting, sockets::Port::Sentinel)?;
+    let listener = listen("Sentinel clients", &address, &setting, sockets::Port::Discovery)?;
     Ok(config.client.sentinel_port_offset.map(|offset| (listener, offset)))
 }
 

@@ -89,9 +89,9 @@ pub(super) async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::Nothing;
     use quorate::Builder;
     use quorate::options::StorageBackend;
+    use quorate_rig::machines::Counter;
 
     struct Broken;
 
@@ -109,11 +109,11 @@ mod tests {
 
     #[tokio::test]
     async fn serve_fails_when_the_replica_thread_panicked() {
-        finish(builder().start(Nothing).unwrap(), STOP_TIMEOUT)
+        finish(builder().start(Counter::default()).unwrap(), STOP_TIMEOUT)
             .await
             .expect("a replica that runs can be stopped");
 
-        let replica = builder().front_end(Broken).start(Nothing).unwrap();
+        let replica = builder().front_end(Broken).start(Counter::default()).unwrap();
         replica.handle().stopped().await;
         let error = finish(replica, STOP_TIMEOUT).await.expect_err("its thread is gone");
         assert!(error.to_string().contains("panicked"), "{error}");

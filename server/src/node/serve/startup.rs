@@ -2,6 +2,7 @@
 
 use super::credentials::{check_exposure, users, watch_credentials};
 use super::ports::{self, listen};
+use crate::config::{ClientConfig, Config};
 use crate::node::drift::Drift;
 use crate::node::health::{Checked, Health};
 use anyhow::Result;
@@ -10,27 +11,24 @@ use quorate::sockets::EventLoop;
 use quorate::sockets::{self, Listener};
 use quorate::tls::TlsFiles;
 use quorate::{Builder, Replica};
-use quorate_cli::config::{ClientConfig, Config, permissions};
+use quorate_cli::logging;
 use quorate_machine::KvMachine;
 use quorate_resp as resp;
 use quorate_resp::pubsub::Publisher;
 use quorate_store::Limits;
 use std::sync::Arc;
 
-/// Checks what [`super::serve`] or a library service would build from `config`, without starting
-/// it.
+/// Checks what [`super::serve`] would build from `config`, without starting it.
 ///
 /// # Errors
 /// If a file or an address is unusable. The message gives the first one and says what to do.
 pub fn check_files(config: &Config) -> Result<()> {
-    if !config.is_service() {
-        check_exposure(config)?;
-    }
+    check_exposure(config)?;
     users(config)?;
     config.check_start()?;
     client_certificate_files(config).iter().try_for_each(TlsFiles::check)?;
-    permissions::warn_about_open_credentials(config);
-    permissions::check_keys_are_private(config)
+    config.warn_about_open_users();
+    config.check_keys_are_private()
 }
 
 /// Opens the ports, then the log, and starts the replica.
@@ -58,7 +56,7 @@ pub(super) async fn start(
         users: Arc::clone(&settings.users),
         statistics: Arc::clone(statistics),
         drift: Drift::new(config),
-        outage_timeout: config.client.outage_timeout.unwrap_or(quorate_cli::config::OUTAGE_TIMEOUT),
+        outage_timeout: config.client.outage_timeout.unwrap_or(crate::config::OUTAGE_TIMEOUT),
     };
     let builder = replica_builder(config, settings)?;
     // Read the secret first, so that a change is noticed even if opening the log takes minutes.
@@ -116,7 +114,7 @@ pub(super) fn front_end_settings(
         sentinel_name: config.client.sentinel_name.clone(),
         tls,
         event_loop,
-        log_filter: quorate_cli::logging::filter(),
+        log_filter: logging::filter().map(|it| Arc::new(ProcessFilter(it)) as _),
         ..resp::Settings::default()
     })
 }
@@ -126,4 +124,26 @@ fn client_certificate_files(config: &Config) -> Option<TlsFiles> {
     let ClientConfig { tls_certificate, tls_key, tls_ca, .. } = config.client.clone();
     let address = config.client_address(config.replica.node)?;
     Some(TlsFiles::clients(tls_certificate?, tls_key?, tls_ca).address(address))
+}
+
+/// Lets `CONFIG SET loglevel` change the process's filter.
+#[derive(Debug)]
+struct ProcessFilter(&'static logging::Filter);
+
+impl resp::LogFilter for ProcessFilter {
+    fn get(&self) -> String {
+        self.0.get()
+    }
+
+    fn set(&self, filter: &str) -> Result<(), String> {
+        self.0.set(filter)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn filter_protects_the_audit_log() {
+        assert_eq!(quorate_cli::logging::AUDIT_TARGET, quorate_resp::AUDIT_TARGET);
+    }
 }

@@ -3,4 +3,5 @@
 pub(crate) mod journal;
 pub(crate) mod scripts;
 pub(crate) mod transaction;
+pub(crate) mod trials;
 pub(crate) mod watches;

@@ -36,7 +36,9 @@
 use super::transaction::discarded;
 use super::watches::has_marker;
 use crate::Resource;
+use crate::commands::category::{PUBSUB, SCRIPTING, STREAM};
 use crate::commands::{Failure, Outcome};
+use crate::dialect::Dialect;
 use crate::execution::has_script;
 use crate::formats::command::{Command, Malformed, code, split_database};
 use crate::formats::frame::SLACK_BYTES;
@@ -83,6 +85,9 @@ const TOO_LARGE_FOR_DISKS: Failure = Failure::hard_limit(
      so nothing was executed. Split up its work, or free disk space",
 );
 
+/// Stops a trial. No client sees it.
+const HAS_CHANGED: Failure = Failure::hard_limit("ERR the script has to go through the log");
+
 /// A script invocation.
 #[derive(Clone, Copy, Debug)]
 pub struct Script<'a> {
@@ -123,7 +128,7 @@ pub struct Place {
 /// The error reply for a script that exceeded a hard limit and therefore has no effect.
 pub type Aborted = Cow<'static, str>;
 
-/// Runs scripts at the leader. It need not be deterministic.
+/// Runs scripts. It need not be deterministic, because only one replica runs each of them.
 pub trait Interpreter {
     /// Called before the first script of a batch. The scripts may only call commands up to the
     /// active application version.
@@ -181,6 +186,9 @@ pub struct Workspace<'a> {
     lowest_bytes: usize,
     longest_bytes: usize,
     credit: Duration,
+    purpose: Purpose,
+    /// Whether one of `writes` has had any effect.
+    has_changed: bool,
     writes: PackedItems,
     /// Computes the digest of the replies to `writes`.
     hasher: SipHasher13,
@@ -275,7 +283,19 @@ impl<'a> Workspace<'a> {
             return Ok(0);
         }
 
-        let work = self.store.run_effect(command, reply)?;
+        let before = (self.store.modifications, self.store.memory_bytes());
+        let work = self.store.run_effect(command, reply);
+        if command.is_write() {
+            // A flush counts no modification. Nor do consumer groups, messages and cached scripts.
+            let is_counted = matches!(command, Command::Call { operation, .. }
+                if !operation.has(STREAM | PUBSUB | SCRIPTING));
+            self.has_changed |=
+                !is_counted || before != (self.store.modifications, self.store.memory_bytes());
+            if self.has_changed && self.purpose == Purpose::Trial {
+                return Err(HAS_CHANGED);
+            }
+        }
+        let work = work?;
         if reply.len() - start > self.longest_bytes {
             // `MGET` can return the same value any number of times, which is not a backlog. A reply
             // therefore only earns time up to the size of the data set.
@@ -320,7 +340,7 @@ impl<'a> Workspace<'a> {
                 match Token::take(&mut &reply[start..]) {
                     // `Postponed` would make the front end run the script again. A correct
                     // interpreter never returns it.
-                    Some(Token::Postponed) | None => Err(Malformed.into()),
+                    Some(Token::Postponed | Token::Unchanged) | None => Err(Malformed.into()),
                     Some(_) => Ok(()),
                 }
             }
@@ -372,11 +392,22 @@ fn decode_unresolved(command: &[u8]) -> Option<(u8, Command<'_>)> {
     Some((database, command))
 }
 
-/// A script that the leader has run.
-struct Resolved {
-    effects: Bytes,
+/// Why a script runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// For effects of at most this length.
+    Effects(usize),
+    /// For its reply, unless it changes something (see `trials.rs`).
+    Trial,
+}
+
+/// A script that has run.
+pub(super) struct Resolved {
+    /// What its [`Purpose`] asks for.
+    pub(super) output: Bytes,
     /// Nanoseconds of work.
-    work: u64,
+    pub(super) work: u64,
+    pub(super) has_changed: bool,
     /// Whether the script exceeded a hard limit after it had written something. The store then
     /// holds writes that are missing from the effects, so no later command in the batch may run on
     /// this state.
@@ -425,18 +456,17 @@ impl Store {
             };
 
             let later = &commands[position + 1..end];
-            let bytes_max = space + command.len();
+            let purpose = Purpose::Effects(space + command.len());
             let resolved =
-                self.run_ahead((database, &script), (position, later), bytes_max, interpreter);
+                self.run_ahead((database, &script), (position, later), purpose, interpreter);
             // The effects would fit into an empty entry, but not into the space that earlier
             // scripts left in this one. Leave the script unresolved, so that its sender resubmits
             // it.
-            let Some(left) = (space_left + command.len()).checked_sub(resolved.effects.len())
-            else {
+            let Some(left) = (space_left + command.len()).checked_sub(resolved.output.len()) else {
                 break;
             };
             space_left = left;
-            replacements.push(Some(resolved.effects));
+            replacements.push(Some(resolved.output));
             // Continuing after an aborted script would need a savepoint per script, and each script
             // would then make its own copies. Scripts rarely exceed a hard limit, and the later
             // ones just move to the next entry, so we end the batch instead. We also end it after
@@ -453,13 +483,13 @@ impl Store {
         replacements
     }
 
-    /// Runs one script or transaction. If it exceeds a hard limit, such as `bytes_max`, its effects
-    /// contain only the error.
-    fn run_ahead(
+    /// Runs one script or transaction. If it exceeds a hard limit, its output contains only the
+    /// error.
+    pub(super) fn run_ahead(
         &mut self,
         (database, command): (u8, &Command<'_>),
         (position, later): (usize, &[&[u8]]),
-        bytes_max: usize,
+        purpose: Purpose,
         interpreter: &mut dyn Interpreter,
     ) -> Resolved {
         // Repeat the steps that `Store::apply` takes before each command, because the script must
@@ -469,14 +499,14 @@ impl Store {
         self.select(database);
         let before = self.size();
         let working_bytes = self.working_bytes();
-        let in_memory = bytes_max.min(working_bytes);
-        let (bytes_max, too_large) =
-            match self.disks.lowest(self.time_ms).map(DiskLimit::command_bytes_max) {
-                Some(on_disk) if on_disk < in_memory as u64 => {
-                    (on_disk as usize, TOO_LARGE_FOR_DISKS)
-                }
-                _ => (in_memory, TOO_LARGE),
-            };
+        let (in_memory, disk) = match purpose {
+            Purpose::Effects(bytes) => (bytes.min(working_bytes), self.disks.lowest(self.time_ms)),
+            Purpose::Trial => (working_bytes, None),
+        };
+        let (bytes_max, too_large) = match disk.map(DiskLimit::command_bytes_max) {
+            Some(on_disk) if on_disk < in_memory as u64 => (on_disk as usize, TOO_LARGE_FOR_DISKS),
+            _ => (in_memory, TOO_LARGE),
+        };
         let mut workspace = Workspace {
             lowest_bytes: self.memory_bytes(),
             delay: Duration::ZERO,
@@ -487,6 +517,8 @@ impl Store {
             later: if let Command::Eval(_) = command { later } else { &[] },
             before,
             work: 0,
+            purpose,
+            has_changed: false,
             writes: PackedItems::default(),
             hasher: SipHasher13::new(),
             checks_memory: true,
@@ -496,28 +528,45 @@ impl Store {
         };
         let mut reply = BytesMut::with_capacity(USUAL_REPLY_BYTES);
         let ran = workspace.run(command, interpreter, &mut reply);
-        let Workspace { work, delay, writes, hasher, too_large, .. } = workspace;
+        let Workspace { work, delay, has_changed, writes, hasher, too_large, .. } = workspace;
         let work =
             if work < LARGE_WORK { work } else { work.saturating_add(delay.as_nanos() as u64) };
         self.selected = 0;
 
-        let encode = |writes: &PackedItems, hasher: &SipHasher13, reply: &[u8]| {
+        // This tells the sender's replica to try the script as a read next time.
+        let is_marked = matches!((command, purpose), (Command::Eval(_), Purpose::Effects(_)));
+        if is_marked && !has_changed && self.dialect >= Dialect::ExactScores {
+            let unmarked = reply.split();
+            Token::Unchanged.encode(&mut reply);
+            reply.extend_from_slice(&unmarked);
+        }
+
+        let encode = |writes: &PackedItems, hasher: &SipHasher13, reply: BytesMut| {
+            if purpose == Purpose::Trial {
+                return reply.freeze();
+            }
             let mut out = BytesMut::with_capacity(writes.bytes() + reply.len() + SLACK_BYTES);
-            Command::Effects { digest: hasher.finish(), work, writes: writes.items(), reply }
-                .encode_addressed(0, &mut out);
+            Command::Effects {
+                digest: hasher.finish(),
+                work,
+                writes: writes.items(),
+                reply: &reply,
+            }
+            .encode_addressed(0, &mut out);
             out.freeze()
         };
         let effects = ran.and_then(|()| self.check_hard_limits(before)).and_then(|()| {
-            Some(encode(&writes, &hasher, &reply))
+            Some(encode(&writes, &hasher, reply))
                 .filter(|it| it.len() <= bytes_max)
                 .ok_or(too_large)
         });
         match effects {
-            Ok(effects) => Resolved { effects, work, is_undone: false },
+            Ok(output) => Resolved { output, work, has_changed, is_undone: false },
             Err(failure) => {
+                let mut reply = BytesMut::new();
                 failure.replace_reply(0, &mut reply);
-                let effects = encode(&PackedItems::default(), &SipHasher13::new(), &reply);
-                Resolved { effects, work, is_undone: writes.count() > 0 }
+                let output = encode(&PackedItems::default(), &SipHasher13::new(), reply);
+                Resolved { output, work, has_changed, is_undone: writes.count() > 0 }
             }
         }
     }

@@ -10,8 +10,8 @@ use super::members;
 use crate::data::collection::{Collection, Kind, score_of};
 use crate::data::database::Database;
 use crate::data::view::{Member, View};
+use crate::dialect::Dialect;
 use crate::formats::reply::Token;
-use crate::number::parse_double;
 use crate::store::Store;
 
 const OPERANDS_MAX: usize = 50_000;
@@ -90,7 +90,7 @@ impl<'a> Calculation<'a> {
     /// Parses `numkeys key … options` for a sorted set command. `allowed` lists the valid options.
     fn parse_sorted(
         store: &'a Database,
-        (name, args): (&str, &[&[u8]]),
+        (name, dialect, args): (&str, Dialect, &[&[u8]]),
         algebra: Algebra,
         allowed: &[&str],
     ) -> Outcome<Self> {
@@ -108,15 +108,16 @@ impl<'a> Calculation<'a> {
                 ("weights", _) if has_weights && rest.len() >= key_count => {
                     for (source, weight) in parsed.sources.iter_mut().zip(rest) {
                         source.weight =
-                            parse_double(weight).ok_or("ERR weight value is not a float")?;
+                            dialect.parse_score(weight).ok_or("ERR weight value is not a float")?;
                     }
                     &rest[key_count..]
                 }
                 ("aggregate", [function, rest @ ..]) if has_weights => {
                     parsed.aggregate = match function {
                         _ if is(function, "sum") => |one, two| zero_for_nan(one + two),
-                        _ if is(function, "min") => f64::min,
-                        _ if is(function, "max") => f64::max,
+                        // With `f64::min`, the choice between 0 and -0 depends on the CPU.
+                        _ if is(function, "min") => |one, two| if two < one { two } else { one },
+                        _ if is(function, "max") => |one, two| if two > one { two } else { one },
                         _ => return Err(SYNTAX.into()),
                     };
                     rest
@@ -156,7 +157,7 @@ impl<'a> Calculation<'a> {
                     call.spend_changes(if self.kind == Kind::Set { 1 } else { 2 })?;
                     call.spend_visit(2 * member.bytes())?;
                     let before = result.bytes();
-                    self.add(&mut result, member.name(), score);
+                    self.add(&mut result, member.name(), score, call.dialect);
                     let grown = result.bytes() - before;
                     if self.is_stored { call.reserve(grown) } else { call.budget.hold(grown) }?;
                 }
@@ -191,12 +192,13 @@ impl<'a> Calculation<'a> {
         Ok(Some(score))
     }
 
-    fn add(&self, result: &mut Collection, member: &[u8], score: f64) {
+    fn add(&self, result: &mut Collection, member: &[u8], score: f64, dialect: Dialect) {
         if self.kind == Kind::Set {
             result.put(member, b"");
         } else {
             let old = result.find(member).map(score_of);
-            result.put_score(member, old.map_or(score, |old| (self.aggregate)(old, score)));
+            let score = old.map_or(score, |old| (self.aggregate)(old, score));
+            result.put_score(member, dialect.stored_score(score));
         }
     }
 }
@@ -215,7 +217,8 @@ pub(super) fn store_sets(store: &mut Store, call: &mut Call<'_>, algebra: Algebr
 
 pub(super) fn sorted(store: &Database, call: &mut Call<'_>, algebra: Algebra) -> Outcome {
     let options = ["weights", "aggregate", "withscores"];
-    let mut parsed = Calculation::parse_sorted(store, (call.name, call.args), algebra, &options)?;
+    let mut parsed =
+        Calculation::parse_sorted(store, (call.name, call.dialect, call.args), algebra, &options)?;
     let result = parsed.result(call)?;
     call.put(members::header(result.len(), parsed.with_scores));
     let mut members = View::Tree(&result).iter();
@@ -223,7 +226,7 @@ pub(super) fn sorted(store: &Database, call: &mut Call<'_>, algebra: Algebra) ->
 }
 
 pub(super) fn store_sorted(store: &mut Store, call: &mut Call<'_>, algebra: Algebra) -> Outcome {
-    let request = (call.name, &call.args[1..]);
+    let request = (call.name, call.dialect, &call.args[1..]);
     let parsed = Calculation::parse_sorted(store, request, algebra, &["weights", "aggregate"])?;
     let result = Calculation { is_stored: true, ..parsed }.result(call)?;
     store_result(store, call, result)
@@ -249,7 +252,7 @@ pub(super) fn count(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcom
         })?;
         Calculation { limit, ..Calculation::new(store, algebra, kind, keys)? }
     } else {
-        Calculation::parse_sorted(store, (call.name, call.args), algebra, &["limit"])?
+        Calculation::parse_sorted(store, (call.name, call.dialect, call.args), algebra, &["limit"])?
     };
     let len = parsed.result(call)?.len();
     call.count(len)

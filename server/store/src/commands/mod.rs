@@ -46,7 +46,7 @@ use quorate_consensus::prng::Prng;
 
 /// The newest application version that this release supports. `formats/command.rs` explains when
 /// to raise it.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 
 /// Up to this many arguments need no allocation.
 const FEW_ARGUMENTS: usize = 8;

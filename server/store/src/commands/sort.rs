@@ -12,7 +12,6 @@ use crate::data::collection::{Collection, Kind, score_order};
 use crate::data::database::Database;
 use crate::data::tree::Element;
 use crate::data::view::{Member, Text, View};
-use crate::number::parse_double;
 use crate::store::Store;
 
 /// The overhead of an element's temporary copy, on top of its bytes.
@@ -120,7 +119,7 @@ fn ordered<'a>(
         } else {
             // Redis 7.0 takes an empty string for 0.
             let weight = weight.filter(|it| !it.is_empty() || call.dialect.is_valkey());
-            let score = weight.map_or(Some(0.0), |it| parse_double(&it));
+            let score = weight.map_or(Some(0.0), |it| call.dialect.parse_score(&it));
             let score = score.ok_or("ERR One or more scores can't be converted into double")?;
             keyed.push((score_order(score), None, name));
         }

@@ -9,12 +9,11 @@ use super::call::{
     Call, NOT_POSITIVE, Outcome, SYNTAX, at_least, end_ranks, is, parse_pop_many, timeout_ms,
 };
 use crate::data::collection::Kind::SortedSet;
-use crate::data::collection::{Pair, score_order};
+use crate::data::collection::{Pair, drops_zero_sign, score_order};
 use crate::data::database::Database;
 use crate::data::editor::Editor;
 use crate::data::view::{Member, View};
 use crate::formats::reply::Token;
-use crate::number::parse_double;
 use crate::store::Store;
 
 const ENDS: [&str; 2] = ["min", "max"];
@@ -78,7 +77,8 @@ pub(super) fn add<'a>(store: &mut Store, call: &mut Call<'a>, increments: bool) 
     options.take(&mut rest);
     let (pairs @ [_, ..], []) = rest.as_chunks() else { return Err(SYNTAX.into()) };
     options.check(pairs.len())?;
-    let parse = |[score, name]: &Pair<'a>| Some((*name, parse_double(score)?));
+    let dialect = call.dialect;
+    let parse = |[score, name]: &Pair<'a>| Some((*name, dialect.parse_score(score)?));
     let members: Option<Vec<_>> = pairs.iter().map(parse).collect();
     let members = members.ok_or("ERR value is not a valid float")?;
 
@@ -102,6 +102,12 @@ pub(super) fn add<'a>(store: &mut Store, call: &mut Call<'a>, increments: bool) 
         let put = |set: &mut Editor<'_>, &(name, score): &(&[u8], f64)| {
             let old = set.view().find(name).map(Member::score);
             if let Some(new) = options.next_score(old, score).filter(|new| Some(*new) != old) {
+                let is_dropped = new == 0.0 && new.is_sign_negative() && {
+                    let len = members.len().max(set.len() + usize::from(old.is_none()));
+                    let lengths = set.view().iter().map(|member| member.name().len());
+                    drops_zero_sign(len, lengths.chain([name.len()]))
+                };
+                let new = if is_dropped { 0.0 } else { dialect.stored_score(new) };
                 added += usize::from(set.put_score(name, new));
                 changed += 1;
             }

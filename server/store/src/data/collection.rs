@@ -284,7 +284,20 @@ impl Collection {
 
     /// Adds a member of a sorted set, or changes its score. Returns whether it is new.
     pub(crate) fn put_score(&mut self, member: &[u8], score: f64) -> bool {
-        self.put(member, &score_order(score).to_le_bytes())
+        self.put(member, &encode_score(score))
+    }
+
+    /// Turns each score of -0 into 0, if Valkey would for a sorted set like this one.
+    pub(crate) fn drop_zero_signs(&mut self) {
+        let is_signed = |member: &&Element| score_of(member).to_bits() == (-0f64).to_bits();
+        if self.kind == Kind::SortedSet
+            && drops_zero_sign(self.len(), self.ranked.iter().map(|it| it.name().len()))
+        {
+            let signed: Vec<Element> = self.ranked.iter().filter(is_signed).cloned().collect();
+            for member in signed {
+                self.put_score(member.name(), 0.0);
+            }
+        }
     }
 
     /// Removes a field or member. Returns whether it existed.
@@ -316,7 +329,7 @@ impl Collection {
         self.element_bytes += self.accounted(element.bytes());
         self.content_bytes += element.bytes();
         if self.kind == Kind::SortedSet {
-            let order = number(element.value());
+            let order = score_order(score_of(element));
             let place = self.ranked.rank(order, element.name());
             self.ranked.insert(place, element.with_order(order));
         }
@@ -325,7 +338,7 @@ impl Collection {
     fn on_removed(&mut self, element: &Element) {
         self.deduct(element.bytes());
         if self.kind == Kind::SortedSet {
-            let place = self.ranked.search(number(element.value()), element.name());
+            let place = self.ranked.search(score_order(score_of(element)), element.name());
             self.ranked.remove(place.expect("both trees have each member"));
         }
     }
@@ -435,13 +448,24 @@ fn number(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Maps a score to an integer that sorts in the same order. `score_of` is the inverse.
+/// Whether Valkey has a small form for a sorted set with these lengths of its names. That form
+/// turns a score of -0 into 0.
+pub(crate) fn drops_zero_sign(len: usize, mut name_lengths: impl Iterator<Item = usize>) -> bool {
+    len <= 128 && name_lengths.all(|length| length <= 64)
+}
+
+/// Maps a score to an integer that sorts in the same order. Adding 0.0 turns -0 into 0.
+pub(crate) fn score_order(score: f64) -> u64 {
+    u64::from_le_bytes(encode_score(score + 0.0))
+}
+
+/// The value of a member with this score. `decode_score` is the inverse.
 ///
 /// A float's bits sort by magnitude, so we invert all bits of a negative score and set the top bit
-/// of a positive one. Adding 0.0 first turns -0 into 0.
-pub(crate) fn score_order(score: f64) -> u64 {
-    let bits = (score + 0.0).to_bits();
-    if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
+/// of a positive one.
+pub(crate) fn encode_score(score: f64) -> [u8; 8] {
+    let bits = score.to_bits();
+    (if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }).to_le_bytes()
 }
 
 /// The score of a member of a sorted set.

@@ -55,6 +55,11 @@ impl Database {
         (self.table.len(), self.deadlines.len())
     }
 
+    /// The average deadline of the keys that have one, or 0 if none does.
+    pub fn mean_deadline_ms(&self) -> u64 {
+        self.deadlines.mean_ms()
+    }
+
     /// Iterates over all unexpired keys in hash order.
     pub fn items(&self) -> impl Iterator<Item = Item<'_>> {
         let entries = self.table.range(0, u64::MAX).map(|(_, entry)| entry);

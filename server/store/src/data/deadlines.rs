@@ -23,12 +23,19 @@ pub(crate) struct Deadlines {
     /// The number of keys with this deadline and this hash. It is 1 unless hashes collide.
     counts: BTreeMap<(u64, u64), u32>,
     len: usize,
+    /// The sum of all deadlines.
+    total_ms: u128,
 }
 
 impl Deadlines {
     /// The number of keys with a deadline.
     pub(crate) fn len(&self) -> usize {
         self.len
+    }
+
+    /// The average deadline, or 0 if there is none.
+    pub(crate) fn mean_ms(&self) -> u64 {
+        self.total_ms.checked_div(self.len as u128).unwrap_or(0) as u64
     }
 
     /// The earliest deadline, in milliseconds since the Unix epoch, and the hash of its key.
@@ -41,6 +48,7 @@ impl Deadlines {
         if old_ms == new_ms {
             return;
         }
+        self.total_ms = self.total_ms + u128::from(new_ms) - u128::from(old_ms);
         if old_ms != 0 {
             let count = self.counts.get_mut(&(old_ms, hash));
             let count = count.expect("a key with a deadline is in the index");
@@ -63,6 +71,7 @@ impl From<Vec<(u64, u64)>> for Deadlines {
         deadlines.sort_unstable();
         let equal = deadlines.chunk_by(|one, next| one == next);
         let counts = equal.map(|equal| (equal[0], equal.len() as u32)).collect();
-        Self { counts, len: deadlines.len() }
+        let total_ms = deadlines.iter().map(|(ms, _)| u128::from(*ms)).sum();
+        Self { counts, len: deadlines.len(), total_ms }
     }
 }

@@ -5,7 +5,7 @@
 //! converted on every push and pop. The encoding therefore depends on a key's history. It is part
 //! of the replicated state, and checkpoints and rollbacks preserve it.
 
-use crate::data::collection::{Collection, Kind, score_order};
+use crate::data::collection::{Collection, Kind, encode_score};
 use crate::data::packed::{self, ITEM_BYTES_MAX, Packed};
 use crate::data::page::Value;
 use crate::data::tree::{Element, Tree};
@@ -164,7 +164,7 @@ impl<'a> Editor<'a> {
 
     /// Adds a member of a sorted set, or changes its score. Returns whether it is new.
     pub(crate) fn put_score(&mut self, member: &[u8], score: f64) -> bool {
-        self.put(member, &score_order(score).to_le_bytes())
+        self.put(member, &encode_score(score))
     }
 
     /// Inserts an element into a list.

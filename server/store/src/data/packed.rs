@@ -341,7 +341,9 @@ fn payload_bytes(headers: &[Header]) -> usize {
 
 fn encode_element<'a>(kind: Kind, name: &'a [u8], value: &'a [u8]) -> [(Header, Text<'a>); 2] {
     let value = match (kind == Kind::SortedSet).then(|| decode_score(value)) {
-        Some(score) if score as i64 as f64 == score => encode_integer(score as i64),
+        Some(score) if (score as i64 as f64).to_bits() == score.to_bits() => {
+            encode_integer(score as i64)
+        }
         Some(_) => encode_bytes(value),
         None => encode_text(value),
     };

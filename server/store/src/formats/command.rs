@@ -52,6 +52,8 @@ pub(crate) mod code {
     pub(super) const SUBSCRIBED: u8 = 12;
     pub(super) const DISK_LIMIT: u8 = 13;
     pub(super) const LAST_IDS: u8 = 14;
+    /// Only a query has this code (see `atomic/trials.rs`).
+    pub(crate) const TRIAL: u8 = 15;
     /// The lowest code of a row.
     pub(crate) const FIRST_ROW: u8 = 32;
 }

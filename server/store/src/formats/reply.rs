@@ -28,6 +28,7 @@ const POSTPONED: u8 = 16;
 const BOOLEAN: u8 = 17;
 const BIG_NUMBER: u8 = 18;
 const VERBATIM: u8 = 19;
+const UNCHANGED: u8 = 20;
 
 /// One token of a reply: a tag byte and its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +77,9 @@ pub enum Token<'a> {
     BigNumber(&'a [u8]),
     /// A format of three letters, a colon, and a text.
     Verbatim(&'a [u8]),
+    /// The header of the reply to a script in the log that has changed nothing, from application
+    /// version 4 on. Clients never see this token.
+    Unchanged,
 }
 
 impl<'a> Token<'a> {
@@ -107,6 +111,7 @@ impl<'a> Token<'a> {
             Token::Boolean(flag) => out.extend_from_slice(&[BOOLEAN, flag.into()]),
             Token::BigNumber(text) => put_tagged(out, BIG_NUMBER, text),
             Token::Verbatim(text) => put_tagged(out, VERBATIM, text),
+            Token::Unchanged => out.extend_from_slice(&[UNCHANGED]),
         }
     }
 
@@ -147,6 +152,7 @@ impl<'a> Token<'a> {
             BOOLEAN => Token::Boolean(take_byte(input)? != 0),
             BIG_NUMBER => Token::BigNumber(take_bytes(input)?),
             VERBATIM => Token::Verbatim(take_bytes(input)?),
+            UNCHANGED => Token::Unchanged,
             _ => return None,
         })
     }
@@ -158,6 +164,7 @@ impl<'a> Token<'a> {
             Token::Pairs(length) | Token::Groups(length) => length,
             Token::Map(length) => length.saturating_mul(2),
             Token::Pair | Token::Group => 2,
+            Token::Unchanged => 1,
             _ => 0,
         }
     }

@@ -145,3 +145,32 @@ fn ambiguous_dump_has_valkeys_version() {
         assert_eq!(reply[reply.len() - 10], expected);
     }
 }
+
+/// The replies of version 4 are those of Valkey 9.1.
+#[test]
+fn version_4_has_exact_scores() {
+    let long = "x".repeat(65);
+    let many: String = (0..128).map(|number| format!(" 1 m{number}")).collect();
+    let both = "zadd z -0 b 0 a 0 c;zrangebyscore z 0 0 withscores";
+    for (commands, before, exact) in [
+        ("zadd z 1e-400 a", "1", "ERR value is not a valid float"),
+        ("zadd z 0.0e-400 a 5e-324 b", "2", "2"),
+        ("zunion 1 z weights -1e-400", "", "ERR weight value is not a float"),
+        (
+            "rpush l 1e-400;sort l",
+            "1e-400",
+            "ERR One or more scores can't be converted into double",
+        ),
+        (both, "a 0 b 0 c 0", "a 0 b 0 c 0"),
+        (&format!("zadd z 1 {long};{both}"), "a 0 b 0 c 0", "a 0 b -0 c 0"),
+        (&format!("zadd z{many};{both}"), "a 0 b 0 c 0", "a 0 b -0 c 0"),
+        ("zadd z 0 a;zunion 1 z weights -1 withscores", "a 0", "a -0"),
+        ("zadd z 0 a;zunionstore y 1 z weights -1;zscore y a", "0", "0"),
+    ] {
+        for (version, expected) in [(3, before), (4, exact)] {
+            let mut store = store_of(version);
+            assert_eq!(last_reply(&mut store, commands), expected, "{commands}");
+            assert_eq!(restored(&store).digest(), store.digest(), "{commands}");
+        }
+    }
+}

@@ -253,6 +253,7 @@ impl<R: Read> Decoder<R> {
     ) -> Result<()> {
         let changes = if to.kind == Kind::SortedSet { 2 } else { 1 };
         self.spend(changes * CHANGE_WORK + name.len() as u64)?;
+        let score = self.dialect.stored_score(score);
         let is_valid = self.grow(to, |to| match to.kind {
             Kind::List => {
                 to.insert_at(to.len(), Element::new(0, name, b""));

@@ -1,0 +1,31 @@
+//! The `quorate` command without the server, for operating a service that embeds the library.
+#![forbid(unsafe_code)]
+
+use clap::{CommandFactory, Subcommand};
+use quorate_cli::arguments::{BackupArgs, Cli, Command, RestoreArgs};
+use quorate_cli::backup::{self, Verbatim};
+use quorate_cli::offline::restore::{self, Input};
+use quorate_cli::program;
+use quorate_cli::server::NoServer;
+use std::process::ExitCode;
+
+#[derive(Debug, Subcommand)]
+enum AnyCommand {
+    #[command(flatten)]
+    General(Command),
+    Backup(BackupArgs),
+    Restore(RestoreArgs),
+}
+
+fn main() -> ExitCode {
+    let cli = Cli::<AnyCommand>::parse_with_paths();
+    let general =
+        if let AnyCommand::General(command) = &cli.command { Some(command) } else { None };
+    program::main(&cli, general, || match &cli.command {
+        AnyCommand::General(it) => program::dispatch(it, &NoServer, Cli::<AnyCommand>::command),
+        AnyCommand::Backup(args) => backup::run(args, &NoServer, &Verbatim),
+        AnyCommand::Restore(args) => {
+            restore::run(Input::open(&args.file, 0)?, &args.config, &NoServer)
+        }
+    })
+}
