@@ -29,6 +29,7 @@ pub mod cache;
 pub mod memory;
 #[cfg(feature = "memory")]
 pub mod pool;
+pub mod process;
 #[cfg(feature = "provider")]
 pub mod provider;
 #[cfg(feature = "shm")]

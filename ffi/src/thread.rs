@@ -56,8 +56,16 @@ pub fn spawn<T: Send + 'static>(
     name: impl Into<String>,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
+    spawn_boxed(name.into(), Box::new(run))
+}
+
+/// Starting a thread takes much generic code. With a box, it is not compiled again for each caller.
+fn spawn_boxed<T: Send + 'static>(
+    name: String,
+    run: Box<dyn FnOnce() -> T + Send>,
+) -> io::Result<JoinHandle<T>> {
     let span = Span::current();
-    with_builder(name.into(), |builder| builder.spawn(on_shared_cores(move || span.in_scope(run))))
+    with_builder(name, |builder| builder.spawn(on_shared_cores(move || span.in_scope(run))))
 }
 
 /// Starts a thread whose result is not needed. If the current thread has a [`Launcher`], this only
@@ -69,6 +77,10 @@ pub fn spawn_background(
     name: &'static str,
     run: impl FnOnce() + Send + 'static,
 ) -> io::Result<Background> {
+    launch_background(name, Box::new(run))
+}
+
+fn launch_background(name: &'static str, run: Box<dyn FnOnce() + Send>) -> io::Result<Background> {
     let (is_running, ended) = channel();
     // The launcher's own span would not name the shard.
     let span = Span::current();

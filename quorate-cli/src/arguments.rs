@@ -8,8 +8,8 @@ use clap_complete::Shell;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Set up and operate clusters that use Quorate's state machine replication over RDMA, shared memory
-/// or TCP: your own service, or the included store for Redis clients.
+/// Set up and operate clusters that use Quorate's state machine replication over RDMA, shared
+/// memory or TCP: your own service, or the included store for Redis clients.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, propagate_version = true)]
 pub struct Cli<C: Subcommand> {

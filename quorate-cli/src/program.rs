@@ -14,8 +14,8 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
 
-/// Starts logging, calls `run`, and reports its error. `command` is the one in `cli`, unless that is
-/// the program's own.
+/// Starts logging, calls `run`, and reports its error. `command` is the one in `cli`, unless that
+/// is the program's own.
 pub fn main<C: Subcommand>(
     cli: &Cli<C>,
     command: Option<&Command>,

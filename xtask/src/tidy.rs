@@ -93,6 +93,8 @@ fn listeners(source: &Source, report: &mut Report) {
     let path = &source.path;
     let is_checked = SERVING_CODE.iter().any(|directory| path.starts_with(directory))
         && !path.contains("/tests")
+        // `quorate cluster` is no replica, and only checks that its replicas' ports are free.
+        && !path.starts_with("server/src/local/")
         && path != "transport-tcp/src/connections.rs";
     let code = source.text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let listens = |line: &str| {

@@ -179,7 +179,9 @@ fn json(polls: &[Poll]) -> String {
         .iter()
         .map(|poll| match &poll.status {
             Ok(status) => {
-                let mut value = serde_json::to_value(status).unwrap_or_default();
+                let json = quorate::admin::json::encode_report(status).unwrap_or_default();
+                let mut value: serde_json::Value =
+                    serde_json::from_slice(&json).unwrap_or_default();
                 value["address"] = poll.address.clone().into();
                 value["reachable"] = true.into();
                 value

@@ -23,6 +23,7 @@
 mod addresses;
 mod backup;
 mod execute;
+pub mod json;
 pub(crate) mod port;
 mod protocol;
 

@@ -13,6 +13,7 @@
 //! No kind is also a kind of the client protocol, so neither port can misread the other's frames.
 
 use super::backup::PartSender;
+use super::json::{decode_outcome, encode_outcome};
 use super::{Backup, BackupPart, Error, Reply, Request, execute};
 use crate::remote::protocol::ReplicaMessage;
 use crate::remote::{Duplex, Greeting, Guard};
@@ -80,7 +81,7 @@ pub(super) async fn send(
     write_frame(&mut stream, REQUEST, &serde_json::to_vec(envelope)?).await?;
 
     match read_frame(&mut stream, REPLY_BYTES_MAX).await? {
-        (OUTCOME, body) => Ok(serde_json::from_slice(&body)?),
+        (OUTCOME, body) => decode_outcome(&body),
         (SIZE, _) => {
             let (parts, backup) = Backup::channel();
             tokio::spawn(async move {
@@ -143,7 +144,7 @@ async fn receive_backup(
             }
             (BYTES, body) => BackupPart::Bytes(body),
             (OUTCOME, body) => {
-                return Ok(serde_json::from_slice::<Result<Reply, Error>>(&body)?.map(drop));
+                return Ok(decode_outcome(&body)?.map(drop));
             }
             _ => return Err(malformed()),
         };
@@ -221,7 +222,7 @@ impl Call {
             Ok(Reply::Backup(backup)) => send_backup(&mut stream, backup).await?,
             outcome => outcome,
         };
-        write_frame(&mut stream, OUTCOME, &serde_json::to_vec(&outcome)?).await
+        write_frame(&mut stream, OUTCOME, &encode_outcome(&outcome)?).await
     }
 }
 

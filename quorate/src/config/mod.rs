@@ -138,6 +138,10 @@ impl Config {
     /// # Errors
     /// If the file is unreadable, or as [`Config::parse_with`] and [`Config::check`].
     pub fn read(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
+        Self::read_path(path.as_ref())
+    }
+
+    fn read_path(path: &Path) -> Result<Self, ConfigError> {
         Ok(Self::read_with::<IgnoredAny>(path)?.0)
     }
 
@@ -166,7 +170,7 @@ impl Config {
         })?;
         let in_file = |error: ConfigError| error.at(path.display());
         let (mut config, own) = Self::parse_with(&text).map_err(in_file)?;
-        config.check_redis_keys::<T>(&text).map_err(in_file)?;
+        config.check_redis_keys(&text, suggestion::known_keys::<T>).map_err(in_file)?;
         config.locate(path).map_err(in_file)?;
         Ok((config, own))
     }
@@ -178,9 +182,28 @@ impl Config {
     /// Reports the first error with its line number, and suggests the closest match for an unknown
     /// key. A section that looks like a misspelling of one of Quorate's is an error too.
     pub fn parse_with<T: DeserializeOwned>(text: &str) -> Result<(Self, T), ConfigError> {
+        let (ours, theirs) = Self::split_sections(text)?;
+        let explain = |mut error: toml::de::Error| {
+            error.set_input(Some(text));
+            ConfigError(suggestion::explain::<T>(&error))
+        };
+        let own = T::deserialize(theirs).map_err(explain)?;
+        Ok((Self::from_sections(ours).map_err(explain)?, own))
+    }
+
+    /// This is not generic, so that the large derived code is compiled once, and not in each
+    /// caller.
+    fn from_sections(sections: toml::Deserializer<'_>) -> Result<Self, toml::de::Error> {
+        Self::deserialize(sections)
+    }
+
+    /// Returns the library's sections, and the application's.
+    fn split_sections(
+        text: &str,
+    ) -> Result<(toml::Deserializer<'_>, toml::Deserializer<'_>), ConfigError> {
         let mut ours = DeTable::parse(text)
             .map_err(|error| ConfigError(suggestion::explain_syntax(&error, text)))?;
-        let known = suggestion::known_keys::<Self>("");
+        let known = suggestion::library_keys("");
 
         let mut theirs = Spanned::new(ours.span(), DeTable::new());
         for (name, value) in std::mem::take(ours.get_mut()) {
@@ -194,21 +217,19 @@ impl Config {
             }
         }
         suggestion::check_section_names(theirs.get_ref(), text)?;
-
-        let explain = |mut error: toml::de::Error| {
-            error.set_input(Some(text));
-            ConfigError(suggestion::explain::<T>(&error))
-        };
-        let own = T::deserialize(toml::Deserializer::from(theirs)).map_err(explain)?;
-        Ok((Self::deserialize(toml::Deserializer::from(ours)).map_err(explain)?, own))
+        Ok((ours.into(), theirs.into()))
     }
 
     /// Refuses the [`REDIS_SECURITY_KEYS`] in `text`, if that is the file of a library service.
-    fn check_redis_keys<T: DeserializeOwned>(&self, text: &str) -> Result<(), ConfigError> {
+    fn check_redis_keys(
+        &self,
+        text: &str,
+        own_keys: fn(&str) -> Vec<String>,
+    ) -> Result<(), ConfigError> {
         let file: Table = text.parse().map_err(ConfigError::new)?;
         let is_set = |key: &&str| file.get("client").is_some_and(|it| it.get(key).is_some());
         // The server reads `[client]` itself, and refuses `[remote]`.
-        let reads_it = || suggestion::known_keys::<T>("").iter().any(|name| name == "client");
+        let reads_it = || own_keys("").iter().any(|name| name == "client");
         if let Some(key) = REDIS_SECURITY_KEYS.into_iter().find(is_set)
             && (self.replica.service.is_some() || self.remote.is_some() && !reads_it())
         {

@@ -17,6 +17,11 @@ pub(super) fn known_keys<T: DeserializeOwned>(header: &str) -> Vec<String> {
     error.iter().flat_map(keys_in).skip(1).map(String::from).collect()
 }
 
+/// The same for the library's sections.
+pub(super) fn library_keys(header: &str) -> Vec<String> {
+    known_keys::<Config>(header)
+}
+
 /// The error's message, with the key that was probably meant. `T` has the application's sections.
 pub(super) fn explain<T: DeserializeOwned>(error: &toml::de::Error) -> String {
     let suggestion = suggest::<T>(error).unwrap_or_default();
@@ -62,7 +67,8 @@ fn suggest<T: DeserializeOwned>(error: &toml::de::Error) -> Option<String> {
     let mut keys = keys_in(error);
     let unknown = keys.next()?;
 
-    let sections = [sections_with::<Config>(unknown), sections_with::<T>(unknown)].concat();
+    let sections =
+        [sections_with(library_keys, unknown), sections_with(known_keys::<T>, unknown)].concat();
     if !sections.is_empty() {
         return Some(format!("`{unknown}` belongs under [{}]", sections.join("] or [")));
     }
@@ -73,10 +79,10 @@ fn suggest<T: DeserializeOwned>(error: &toml::de::Error) -> Option<String> {
     Some(format!("did you mean `{}`?", keys.filter(is_similar).min_by_key(distance)?))
 }
 
-/// The sections of `T` that have this key.
-fn sections_with<T: DeserializeOwned>(key: &str) -> Vec<String> {
-    let mut sections = known_keys::<T>("");
-    sections.retain(|section| known_keys::<T>(&format!("[{section}]")).iter().any(|it| it == key));
+/// The sections that have this key, given a function such as [`known_keys`].
+fn sections_with(keys_of: fn(&str) -> Vec<String>, key: &str) -> Vec<String> {
+    let mut sections = keys_of("");
+    sections.retain(|section| keys_of(&format!("[{section}]")).iter().any(|it| it == key));
     sections
 }
 
@@ -91,12 +97,12 @@ pub(super) fn check_section_names(sections: &DeTable<'_>, text: &str) -> Result<
             // This matches `timeouts` to `timers`, but not `admin_page` to `admin`.
             let has_same_stem = lower.starts_with(&known[..4]) && !lower.starts_with(known);
             let has_its_keys = || {
-                let its_keys = known_keys::<Config>(&format!("[{known}]"));
+                let its_keys = library_keys(&format!("[{known}]"));
                 keys().next().is_some() && keys().all(|key| its_keys.contains(&key.to_string()))
             };
             distance <= 1 || (distance == 2 || has_same_stem) && has_its_keys()
         };
-        if let Some(known) = known_keys::<Config>("").into_iter().find(is_meant) {
+        if let Some(known) = library_keys("").into_iter().find(is_meant) {
             let line = 1 + text[..name.span().start].matches('\n').count();
             bail!(
                 "line {line}: unknown section `{name}`: did you mean `{known}`? If the section is \

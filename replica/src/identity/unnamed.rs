@@ -1,8 +1,8 @@
 //! Recognizes the data of log formats 4 and 5, which doesn't name its application.
 //!
-//! An application may recognize its data by [marks](crate::ExecutionHooks::marks), and a typed state
-//! machine can tell whether it decodes a command. Any other application is trusted, and names the
-//! directory once it has replayed it.
+//! An application may recognize its data by [marks](crate::ExecutionHooks::marks), and a typed
+//! state machine can tell whether it decodes a command. Any other application is trusted, and names
+//! the directory once it has replayed it.
 
 use super::commands::{self, READ_BYTES};
 use super::{ApplicationIdentity, ApplicationMismatch};

@@ -7,8 +7,8 @@ use std::time::Duration;
 /// Gives a state machine more control over how its requests run. You only need this if commands
 /// vary widely in cost, or if the leader must execute some of them alone, such as scripts.
 ///
-/// A replica finds the hooks through [`AnyStateMachine`](crate::AnyStateMachine). Implement that for
-/// a type that contains your state machine, and is not a `StateMachine` itself:
+/// A replica finds the hooks through [`AnyStateMachine`](crate::AnyStateMachine). Implement that
+/// for a type that contains your state machine, and is not a `StateMachine` itself:
 ///
 /// ```
 /// # use quorate_replica::{AnyStateMachine, ExecutionHooks, StateMachine};

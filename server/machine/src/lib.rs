@@ -112,8 +112,8 @@ impl Keyspace {
         (node != 0).then(|| (NodeId(node), self.low_disk_bytes.load(Ordering::Relaxed)))
     }
 
-    /// For each database, starting at 0, returns the number of keys, how many of them have a TTL, and
-    /// their average deadline in milliseconds since 1970.
+    /// For each database, starting at 0, returns the number of keys, how many of them have a TTL,
+    /// and their average deadline in milliseconds since 1970.
     pub fn counts(&self) -> impl Iterator<Item = [u64; 3]> {
         let valid = self.counts.iter().take(self.databases.load(Ordering::Relaxed));
         valid.map(|counts| counts.each_ref().map(|count| count.load(Ordering::Relaxed)))

@@ -16,7 +16,7 @@
 //! is `NODE@PEER@CLIENT`. An empty address means that the current address is kept.
 
 use crate::wire::writer::Writer;
-use quorate::admin::{Error, Reply, Request};
+use quorate::admin::{Error, Reply, Request, json};
 use quorate::members::{Address, MemberChange};
 use quorate::{HostPort, NodeId};
 use std::time::Duration;
@@ -131,10 +131,10 @@ impl Call {
         let unserializable = |error| format!("{} {error}", code::ERROR);
         match outcome {
             _ if self.wait.is_some() => {
-                writer.bulk(&serde_json::to_vec(&outcome).map_err(unserializable)?);
+                writer.bulk(&json::encode_outcome(&outcome).map_err(unserializable)?);
             }
             Ok(Reply::Status(status)) => {
-                writer.bulk(&serde_json::to_vec(&status).map_err(unserializable)?);
+                writer.bulk(&json::encode_report(&status).map_err(unserializable)?);
             }
             Ok(Reply::Initialized { cluster, is_new }) => {
                 let code = if is_new { code::CREATED } else { code::EXISTS };

@@ -24,7 +24,6 @@ mod connection;
 mod hard_limits;
 mod memory;
 mod next_action;
-mod process_usage;
 pub mod pubsub;
 mod renderer;
 pub mod scripts;

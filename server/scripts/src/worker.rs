@@ -15,6 +15,7 @@ use crate::mailbox::{BUFFER_BYTES, CHECK_INTERVAL, Check, Mailbox, POLL_TIME, Si
 use crate::meter::Meter;
 use crate::protocol::{ABORTED, CALL, CANCEL, CRASHED, DONE, LOAD, NEXT, RUN};
 use bytes::BytesMut;
+use quorate_ffi::process::Usage;
 use quorate_store::frame::frames;
 use quorate_store::{Aborted, Args, OwnedArgs, Script, Token, Workspace};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
@@ -49,11 +50,6 @@ struct Process {
 }
 
 impl Process {
-    fn stat(&self) -> io::Result<procfs::process::Stat> {
-        let process = procfs::process::Process::new(self.child.id() as i32);
-        process.and_then(|process| process.stat()).map_err(io::Error::other)
-    }
-
     /// Charges `meter` for any new CPU time, given that the process has used `total` so far.
     fn count(&mut self, total: Duration, meter: &mut Meter) {
         meter.worker += total.saturating_sub(self.counted);
@@ -62,9 +58,8 @@ impl Process {
 
     /// Charges `meter` for the CPU time that the kernel reports, which has coarse tick granularity.
     fn measure(&mut self, meter: &mut Meter) {
-        if let Ok(stat) = self.stat() {
-            let ticks = Duration::from_secs(stat.utime + stat.stime);
-            self.count(ticks / procfs::ticks_per_second() as u32, meter);
+        if let Ok(usage) = Usage::of(Some(self.child.id())) {
+            self.count(usage.user + usage.system, meter);
         }
     }
 
@@ -170,7 +165,7 @@ impl Worker {
             None => Ok(()),
         })?;
         worker.process.counted = worker.reported_time();
-        worker.process.initial_bytes = worker.process.stat()?.vsize;
+        worker.process.initial_bytes = Usage::of(Some(worker.process.child.id()))?.virtual_bytes;
         Ok(worker)
     }
 

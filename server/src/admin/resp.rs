@@ -3,7 +3,7 @@
 use super::credentials::Credentials;
 use super::tls::{self, LOGIN_VARIABLE, Stream};
 use crate::config::Config;
-use quorate::admin::{BackupPart, Error, Reply, Request};
+use quorate::admin::{BackupPart, Error, Reply, Request, json};
 use quorate_cli::admin::{AdminError, BackupParts, TIMEOUT, dial};
 use quorate_cli::output::escape;
 use quorate_resp::TLS_REQUIRED;
@@ -79,7 +79,7 @@ impl<R: BufRead + 'static> Response<R> {
             .any(|text| line.contains(text));
         match quorate_resp::admin::outcome(&line) {
             Some(outcome) if !is_early => Ok(outcome),
-            _ => serde_json::from_slice(&self.bulk(line)?)
+            _ => json::decode_outcome(&self.bulk(line)?)
                 .map_err(|error| AdminError::unexpected(escape(&error.to_string()))),
         }
     }

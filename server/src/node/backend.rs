@@ -290,8 +290,10 @@ fn rejection(reason: Reason) -> SubmitError {
 }
 
 fn json(report: &Report) -> String {
-    let json = serde_json::to_value(report);
-    json.unwrap_or_else(|error| serde_json::json!({ "error": error.to_string() })).to_string()
+    match admin::json::encode_report(report) {
+        Ok(json) => String::from_utf8_lossy_owned(json),
+        Err(error) => serde_json::json!({ "error": error.to_string() }).to_string(),
+    }
 }
 
 impl Backend for ReplicaBackend {

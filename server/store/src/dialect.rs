@@ -17,8 +17,8 @@ pub(crate) enum Dialect {
     /// Application version 3. An edit of a string is no longer charged for a copy, and the error
     /// for a string that grows too long states the limit.
     InPlaceEdits,
-    /// Application version 4. A score that is too small for a double is rejected, a large sorted set
-    /// keeps a score of -0, and the reply to a script says whether it has changed nothing.
+    /// Application version 4. A score that is too small for a double is rejected, a large sorted
+    /// set keeps a score of -0, and the reply to a script says whether it has changed nothing.
     ExactScores,
 }
 

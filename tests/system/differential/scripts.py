@@ -23,7 +23,7 @@ def evaluate(port, script):
         return ask(port, "EVAL", HELPERS + script, 1, "key", "a", "b", "c", user="app")
     except ErrorReply as error:
         # Only Valkey appends the script's hash and line.
-        return "-" + re.sub(r" script: \w+, on @user_script:\d+\.$", "", str(error))
+        return "-" + re.sub(r" script: (\w+, )?on @user_script:\d+\.$", "", str(error))
 
 
 def run(server, cases):

@@ -5,7 +5,7 @@ mod port;
 use super::AdminError;
 use crate::output::escape;
 use crate::server::NoServer;
-use quorate::admin::{BackupPart, Error, Reply, Request};
+use quorate::admin::{BackupPart, Error, Reply, Request, json};
 use quorate::status::{EVIDENCE_TIMEOUT, Report, Status};
 use quorate::{HostPort, NodeId, Secret};
 use serde_json::Value;
@@ -160,18 +160,15 @@ impl Access {
                 let patience = patience + HANDSHAKE_MARGIN;
                 let outcome = port::call(&runtime, address, secret, request, patience, patience)?;
                 match outcome.map_err(failed)? {
-                    Reply::Status(status) => serde_json::to_value(status),
+                    Reply::Status(status) => json::encode_report(&status)?,
                     other => return Err(unexpected(&other)),
                 }
             }
-            Carrier::ClientPort(port) => {
-                serde_json::from_slice(&port.report(address, request, patience)?)
-            }
+            Carrier::ClientPort(port) => port.report(address, request, patience)?,
         };
-        let status = json
-            .map(|json| if self.is_verbatim { json } else { escape_json(json) })
-            .and_then(serde_json::from_value)
-            .map_err(|error| AdminError::unexpected(error))?;
+        let json = if self.is_verbatim { Ok(json) } else { escape_document(&json) };
+        let status =
+            json.and_then(|it| json::decode_report(&it)).map_err(AdminError::unexpected)?;
         if let Carrier::ClientPort(port) = &self.carrier {
             port.check(address, &status)?;
         }
@@ -247,6 +244,10 @@ fn failed(error: Error) -> AdminError {
 /// The error for a reply that does not fit its request.
 pub(super) fn unexpected(reply: &Reply) -> AdminError {
     AdminError::unexpected(format!("{reply:?}"))
+}
+
+fn escape_document(json: &[u8]) -> io::Result<Vec<u8>> {
+    Ok(serde_json::to_vec(&escape_json(serde_json::from_slice(json)?))?)
 }
 
 /// Escapes the control characters in all strings and keys.

@@ -1,20 +1,14 @@
 //! The standard Prometheus process metrics, under their usual names.
 
 use super::{Kind, Page};
-use rustix::param::{clock_ticks_per_second, page_size};
+use quorate_ffi::process::Usage;
 use rustix::process::{Resource, getrlimit};
 use std::fs;
 
 /// Adds the metrics, or returns `None` if `/proc` is not available.
 pub(crate) fn add(page: &mut Page) -> Option<()> {
-    let stat = fs::read("/proc/self/stat").ok()?;
-    let stat = String::from_utf8_lossy(&stat);
-    // The fields have the numbers of proc_pid_stat(5). The second is a name that may have spaces.
-    let after_name = stat.rsplit_once(')')?.1;
-    let field = |number: usize| after_name.split_whitespace().nth(number - 3)?.parse::<f64>().ok();
-    let seconds = |number| Some(field(number)? / clock_ticks_per_second() as f64);
-    let (cpu_seconds, started_after_boot) = (seconds(14)? + seconds(15)?, seconds(22)?);
-    let resident_bytes = field(24)? * page_size() as f64;
+    let usage = Usage::of(None).ok()?;
+    let cpu_seconds = (usage.user + usage.system).as_secs_f64();
 
     let system = fs::read_to_string("/proc/stat").ok()?;
     let booted_at: f64 = system.lines().find_map(|it| it.strip_prefix("btime "))?.parse().ok()?;
@@ -28,13 +22,13 @@ pub(crate) fn add(page: &mut Page) -> Option<()> {
         [(String::new(), cpu_seconds)],
     );
     page.gauges([
-        ("process_resident_memory_bytes", "Resident memory.", resident_bytes),
+        ("process_resident_memory_bytes", "Resident memory.", usage.resident_bytes as f64),
         ("process_open_fds", "Open file descriptors.", files as f64),
         ("process_max_fds", "Maximum number of open file descriptors.", files_max),
         (
             "process_start_time_seconds",
             "Unix time at which the process started.",
-            booted_at + started_after_boot,
+            booted_at + usage.started.as_secs_f64(),
         ),
     ]);
     Some(())

@@ -3,11 +3,11 @@
 use crate::Memory;
 use crate::backend::Backend;
 use crate::commands::table;
-use crate::process_usage::ProcessUsage;
 use crate::pubsub::Kind;
 use crate::session::RedisSession;
 use crate::statistics::Statistics;
 use crate::wire::keyword::is;
+use quorate_ffi::process::{Usage, peak_resident_bytes};
 use quorate_store::Args;
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -115,8 +115,9 @@ fn commands(statistics: &Statistics) -> String {
 
 /// This process's memory usage and CPU time. The values are zero if `/proc` is not available.
 fn process(memory: Memory) -> String {
-    let usage = ProcessUsage::now().unwrap_or_default();
-    let ProcessUsage { user_seconds, system_seconds, resident_bytes, peak_bytes } = usage;
+    let Usage { user, system, resident_bytes, .. } = Usage::of(None).unwrap_or_default();
+    let (user_seconds, system_seconds) = (user.as_secs_f64(), system.as_secs_f64());
+    let peak_bytes = peak_resident_bytes().unwrap_or(0);
     format!(
         "# Memory\r\nused_memory:{}\r\nused_memory_human:{:.2}M\r\n\
          used_memory_rss:{resident_bytes}\r\nused_memory_peak:{peak_bytes}\r\n\

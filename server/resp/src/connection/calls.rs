@@ -209,8 +209,8 @@ where
             let mut outcome = self.call(kind, count, &commands).await?;
             self.session.statistics.forecast.learn(&commands, &outcome.replies, true);
             let Some(offset) = first_postponed(&outcome.replies) else { return Ok(outcome) };
-            // The rest of the batch goes through the log at once, or scripts that write now and then
-            // would each take two round trips.
+            // The rest of the batch goes through the log at once, or scripts that write now and
+            // then would each take two round trips.
             calls.through_writes = calls.through_scripts;
             if offset > 0 {
                 calls.has_failed_trial = true;

@@ -1,7 +1,7 @@
 //! Predicts which scripts will change nothing, and can therefore skip the log.
 //!
-//! Those are first tried as a read (see [`quorate_store::encode_trial`]). A wrong guess costs either
-//! that read or a log entry, and never changes a result.
+//! Those are first tried as a read (see [`quorate_store::encode_trial`]). A wrong guess costs
+//! either that read or a log entry, and never changes a result.
 
 use quorate_store::frame::frames;
 use quorate_store::{Command, Script, Token};

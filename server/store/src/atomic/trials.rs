@@ -1,9 +1,9 @@
 //! Runs scripts as a read, for as long as they change nothing.
 //!
 //! Whether a script writes only shows when it runs. A replica that expects a batch of scripts to
-//! change nothing therefore sends them as one linearizable query, a trial. It stops the first script
-//! that does change something, and undoes that. The sender then submits this script and the later
-//! commands as writes, and the leader runs them from their start.
+//! change nothing therefore sends them as one linearizable query, a trial. It stops the first
+//! script that does change something, and undoes that. The sender then submits this script and the
+//! later commands as writes, and the leader runs them from their start.
 
 use super::scripts::{Interpreter, Purpose};
 use crate::formats::command::{Command, code, split_database};
