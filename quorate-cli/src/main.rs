@@ -1,12 +1,14 @@
 //! The `quorate` command without the server, for operating a service that embeds the library.
 #![forbid(unsafe_code)]
 
+use anyhow::bail;
 use clap::{CommandFactory, Subcommand};
 use quorate_cli::arguments::{BackupArgs, Cli, Command, RestoreArgs};
 use quorate_cli::backup::{self, Verbatim};
 use quorate_cli::offline::restore::{self, Input};
 use quorate_cli::program;
 use quorate_cli::server::NoServer;
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 #[derive(Debug, Subcommand)]
@@ -15,6 +17,11 @@ enum AnyCommand {
     General(Command),
     Backup(BackupArgs),
     Restore(RestoreArgs),
+    #[command(hide = true, aliases = ["cluster", "replay"], disable_help_flag = true)]
+    Serve {
+        #[arg(allow_hyphen_values = true)]
+        _arguments: Vec<OsString>,
+    },
 }
 
 fn main() -> ExitCode {
@@ -27,5 +34,9 @@ fn main() -> ExitCode {
         AnyCommand::Restore(args) => {
             restore::run(Input::open(&args.file, 0)?, &args.config, &NoServer)
         }
+        AnyCommand::Serve { .. } => bail!(
+            "this program was built without the server. Install the package, or run `cargo install \
+             --locked --path server`. For your own service, run `quorate setup --service NAME`"
+        ),
     })
 }

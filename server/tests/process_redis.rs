@@ -97,8 +97,16 @@ fn wait_counts_the_replicas_that_have_the_write() {
     let mut client = Client::new(&cluster.address(follower));
     cluster.kill(third);
     client.insist("SET k 3");
-    cluster.restart(third);
-    assert_eq!(client.reply("WAIT 2 0"), Reply::Integer(2));
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| client.reply("WAIT 2 0"));
+        let mut observer = Client::new(&cluster.address(follower));
+        cluster.wait("a blocked client", || {
+            let Reply::Bulk(Some(info)) = observer.reply("INFO clients") else { return None };
+            String::from_utf8_lossy(&info).contains("blocked_clients:1").then_some(())
+        });
+        cluster.restart(third);
+        assert_eq!(waiting.join().unwrap(), Reply::Integer(2));
+    });
 }
 
 #[test]

@@ -47,11 +47,26 @@ local redis = {
     REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
     REDIS_VERSION = natives.version,
     REDIS_VERSION_NUM = major * 2 ^ 16 + minor * 2 ^ 8 + patch,
-    -- Effects are always replicated, and there is no log for scripts.
     replicate_commands = function() return true end,
-    set_repl = function() end,
-    log = function() end,
 }
+
+-- Effects are always replicated, and there is no log for scripts, so these only check arguments.
+
+local function check_range(number, reason)
+    if number <= -1 or number >= 4 then error({ err = reason }) end
+end
+
+function redis.set_repl(flags)
+    check_range(tonumber(flags) or 0,
+        'ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.')
+end
+
+function redis.log(level, ...)
+    if select('#', ...) == 0 then
+        error({ err = 'ERR server.log() requires two arguments or more.' })
+    end
+    check_range(tonumber(level) or -1, 'ERR Invalid log level.')
+end
 
 -- The version of RESP in which the current script expects replies.
 local resp
@@ -121,6 +136,7 @@ for name in string.gmatch([[assert error getmetatable ipairs next pairs rawequal
 end
 
 function globals.pcall(...)
+    if select('#', ...) == 0 then error("bad argument #1 to 'pcall' (value expected)", 2) end
     stop_deferring()
     return as_text(caught(pcall(...)))
 end

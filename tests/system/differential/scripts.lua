@@ -27,6 +27,7 @@ return keys(cmsgpack.unpack(cmsgpack.pack({[10] = 1, [20] = 2, [30] = 3, [41] = 
 local t = {} for i = 1, 30 do t[i] = {n = i % 4, i} end table.sort(t, function(a, b) return a.n < b.n end) for i = 1, 30 do t[i] = t[i][1] end return t
 
 -- arithmetic
+return show(cmsgpack.pack(2^63, -2^63, 2^62):byte(1, -1))
 local x = 1.1 return ('%.17g %.17g %.17g'):format(x ^ 3, x ^ 0.5, x ^ 2)
 return show(-7 % 3, 7 % -3, 5.5 % 2, 1 % math.huge, 2 ^ 53 % 3, math.fmod(-7, 3))
 return show(1e15, 1e14, 0.1 + 0.2, 1 / 3, 2 ^ 63, 1e100, -1 / 0)
@@ -93,6 +94,12 @@ return show(pcall(redis.call, 'incrby', 'n', 'x'))
 return show(xpcall(error, error))
 return redis.setresp(4)
 return redis.error_reply(1)
+return redis.log(9, 'a')
+return redis.log(redis.LOG_WARNING)
+return redis.set_repl(77)
+return show(redis.log(redis.LOG_DEBUG, 'a'), redis.set_repl(redis.REPL_ALL))
+return cjson.encode(1, 2)
+return show(pcall(cmsgpack.unpack, '\129\192\1')):match('table index.*')
 
 -- protection
 return show(rawget(_G, 'missing'), rawget(_G, 'bit') == bit, _G._G == _G, getmetatable(math), type(redis))

@@ -166,6 +166,8 @@ where
         if copies.is_none() && Instant::now() < deadline {
             self.write_output().await?;
             self.session.client.state().is_blocked = true;
+            // This waits for no key, but `INFO` counts it among the blocked clients.
+            let _waiter = Waiter::new(Arc::clone(self.backend.broker()), 0, &[], None);
             self.wait(async { copies = Some(stored.await) }, deadline, 0).await?;
             self.session.client.state().is_blocked = false;
         }

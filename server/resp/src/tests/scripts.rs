@@ -405,6 +405,11 @@ async fn libraries_behave_as_in_redis() {
         ),
         ("cjson.decode('{\"a\":[1,{\"b\":2.5}]}').a[2].b", "2.5"),
         ("pcall(cjson.decode, '{')", "false"),
+        ("cmsgpack.pack(2^63):byte()", "202"),
+        (
+            "select(2, pcall(cmsgpack.unpack, '\\129\\192\\1')):match('table.*')",
+            "table index is nil",
+        ),
         ("pcall(error, cjson.null)", "false"),
         ("(function(...) if arg then return 1 end return ... end)(2)", "2"),
         ("(function(...) do end return (function(...) return ... end)(arg.n) end)(7)", "1"),

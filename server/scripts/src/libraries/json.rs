@@ -17,7 +17,8 @@ pub(super) const FUNCTIONS: &[(&str, Function)] = &[("encode", encode), ("decode
 const SPARSE_LEN_MAX: usize = 10;
 
 fn encode(arguments: &Arguments<'_>) -> Result<MultiValue> {
-    let value = arguments.values.front().ok_or_else(|| arguments.bad(1, "expected 1 argument"))?;
+    let value = arguments.values.front().filter(|_| arguments.values.len() == 1);
+    let value = value.ok_or_else(|| arguments.bad(1, "expected 1 argument"))?;
     let mut encoder = Encoder { limits: arguments.limits, out: Vec::new() };
     encoder.value(value, DEPTH_MAX)?;
     arguments.returns_bytes(&encoder.out)

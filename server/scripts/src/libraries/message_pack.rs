@@ -36,7 +36,8 @@ fn pack(arguments: &Arguments<'_>) -> Result<MultiValue> {
 fn put(value: &Value, depth: usize, limits: &Limits, out: &mut Vec<u8>) -> Result<()> {
     // Writing to a vector cannot fail.
     match (value, number(value)) {
-        (_, Some(number)) if number as i64 as f64 == number => {
+        // The cast saturates, so 2^63 would pass for `i64::MAX`.
+        (_, Some(number)) if number as i64 as f64 == number && number as i64 != i64::MAX => {
             drop(encode::write_sint(out, number as i64));
         }
         (_, Some(number)) if f64::from(number as f32) == number => {
@@ -138,7 +139,13 @@ fn take(lua: &Lua, input: &mut &[u8], depth: usize) -> Result<Value> {
             let table = lua.create_table_with_capacity(0, length.min(RESERVED_MAX))?;
             for _ in 0..length {
                 let key = take(lua, input, depth - 1)?;
-                table.raw_set(key, take(lua, input, depth - 1)?)?;
+                let value = take(lua, input, depth - 1)?;
+                // `mlua` would append a traceback to Lua's own error.
+                match key {
+                    Value::Nil => Err(Error::runtime("table index is nil")),
+                    Value::Number(it) if it.is_nan() => Err(Error::runtime("table index is NaN")),
+                    key => table.raw_set(key, value),
+                }?;
             }
             Value::Table(table)
         }
