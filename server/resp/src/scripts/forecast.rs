@@ -7,11 +7,10 @@ use quorate_store::frame::frames;
 use quorate_store::{Command, Script, Token};
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
-/// A script is tried as a read from this score on. A failed trial is wasted, so trials only pay if
-/// most runs change nothing. A run that does therefore weighs as much as four that don't.
-const TRIAL_SCORE: u8 = 3;
-const SCORE_MAX: u8 = 8;
-const WRITE_PENALTY: u8 = 4;
+/// A run that changes nothing adds 1 to a script's score, and any other run halves it. The score is
+/// thus roughly the number of runs between two changes. One change wastes a whole trial, so a trial
+/// needs this much for each script in it.
+const SCORE_PER_SCRIPT: usize = 3;
 /// Scripts whose hashes collide share a score.
 const SCORES: usize = 4096;
 
@@ -21,7 +20,7 @@ pub(crate) struct Forecast(Box<[AtomicU8]>);
 
 impl Default for Forecast {
     fn default() -> Self {
-        Self((0..SCORES).map(|_| AtomicU8::new(TRIAL_SCORE)).collect())
+        Self((0..SCORES).map(|_| AtomicU8::new(u8::MAX)).collect())
     }
 }
 
@@ -40,8 +39,12 @@ impl Forecast {
 
     /// Whether none of the scripts among the framed `commands` is likely to change anything.
     pub(crate) fn expects_no_change(&self, commands: &[u8]) -> bool {
-        let mut scripts = frames(commands).filter_map(script_of);
-        scripts.all(|it| it.is_read_only || self.score(&it).load(Relaxed) >= TRIAL_SCORE)
+        let scripts = frames(commands).filter_map(script_of).filter(|it| !it.is_read_only);
+        let mut lowest = u8::MAX;
+        scripts.zip(1..).all(|(script, count)| {
+            lowest = lowest.min(self.score(&script).load(Relaxed));
+            lowest == u8::MAX || usize::from(lowest) >= count * SCORE_PER_SCRIPT
+        })
     }
 
     /// Learns from the replies to the first of the framed `commands`.
@@ -54,10 +57,7 @@ impl Forecast {
                 token => !is_trial && token != Some(Token::Unchanged),
             };
             let (score, old) = (self.score(&script), self.score(&script).load(Relaxed));
-            let new = match has_changed {
-                true => old.saturating_sub(WRITE_PENALTY),
-                false => SCORE_MAX.min(old + 1),
-            };
+            let new = if has_changed { old / 2 } else { old.saturating_add(1) };
             // A score that stays the same leaves the cache line shared between the threads.
             if new != old {
                 score.store(new, Relaxed);
