@@ -4,7 +4,6 @@
 //!   library has no intrinsics for them.
 //! * [`socket`] reads and sets the socket options that bound kernel memory, and reads without
 //!   zeroing the buffer.
-//! * [`stack`] measures the calling thread's free stack.
 //! * [`thread`] starts threads and processes with a well-defined stack size, signal mask and CPU
 //!   affinity.
 //! * `allocator` (feature `mimalloc`) keeps the allocator from stalling a replica's thread.
@@ -35,7 +34,6 @@ pub mod provider;
 #[cfg(feature = "shm")]
 pub mod shm;
 pub mod socket;
-pub mod stack;
 #[cfg(feature = "rdma")]
 mod sys;
 pub mod thread;

@@ -1,4 +1,4 @@
-//! Tests that waiting callers and the replica's thread can borrow the tasks of client connections.
+//! Tests that waiting callers and the replica's thread can serve the ends of a client's connection.
 //!
 //! This is a separate test binary because a process can use only one shared memory file.
 
@@ -6,13 +6,15 @@
 
 use quorate::client::ClientNetwork;
 use quorate::options::StorageBackend;
-use quorate::{BytesMut, Client, ClientOptions, Context, Replica, StateMachine};
+use quorate::{BytesMut, Client, ClientOptions, Context, Replica, Secret, StateMachine};
 use quorate_rig::{loopback_addresses, until};
 use std::path::Path;
 use std::time::Duration;
 
 const ROUNDS: u64 = 300;
 const CALLERS: u64 = 3;
+/// A secret encrypts the connection.
+const SECRETS: [Option<&str>; 2] = [None, Some("the secret of the clients")];
 
 /// Counts commands. A non-empty command blocks the replica's thread, possibly while it has borrowed
 /// the tasks.
@@ -61,22 +63,27 @@ fn call(client: &Client) {
 #[test]
 fn each_command_applies_once_however_its_caller_waits_for_a_stream() {
     let directory = tempfile::tempdir().unwrap();
-    call_in_every_way(Some(&directory.path().join("shm")), 0);
+    for secret in SECRETS {
+        call_in_every_way(Some(&directory.path().join("shm")), 0, secret);
+    }
 }
 
 #[test]
 fn each_command_applies_once_however_its_caller_waits_for_a_socket() {
     // With one thread, the connection moves to the replica's.
-    for client_threads in [1, 2] {
-        call_in_every_way(None, client_threads);
+    for (client_threads, secret) in [1, 2].into_iter().zip(SECRETS) {
+        call_in_every_way(None, client_threads, secret);
     }
 }
 
-fn call_in_every_way(shared_memory: Option<&Path>, client_threads: usize) {
+fn call_in_every_way(shared_memory: Option<&Path>, client_threads: usize, secret: Option<&str>) {
     let mut builder =
         Replica::builder(1).members(loopback_addresses(1)).storage_backend(StorageBackend::Memory);
     if let Some(file) = shared_memory {
         builder = builder.shared_memory(file);
+    }
+    if let Some(secret) = secret {
+        builder = builder.client_secret(Secret::new(secret));
     }
     let replica = builder
         .clients("127.0.0.1:0")
@@ -89,6 +96,7 @@ fn call_in_every_way(shared_memory: Option<&Path>, client_threads: usize) {
     let transport = Some(if shared_memory.is_some() { "shm" } else { "tcp" });
     options.network =
         shared_memory.map_or(ClientNetwork::Tcp, |file| ClientNetwork::SharedMemory(file.into()));
+    options.secret = secret.map(Secret::new);
     // A lost wake-up must fail the test instead of being hidden by a retry on another connection.
     options.response_timeout = Duration::from_secs(60);
     options.timeout = Duration::from_secs(30);

@@ -105,7 +105,7 @@ async fn log_in(stream: Box<dyn Duplex>, secret: &Secret) -> io::Result<Box<dyn 
     let mut options = ClientOptions::new(std::iter::empty::<String>());
     options.secret = Some(secret.clone());
     match Greeting::open(stream, "", &options).await {
-        Ok((stream, ReplicaMessage::Welcome { .. })) => Ok(stream),
+        Ok((greeting, ReplicaMessage::Welcome { .. })) => Ok(greeting.channel.into_stream()),
         Ok((_, ReplicaMessage::Outcome { outcome: Err(failure), .. })) => {
             Err(io::Error::new(io::ErrorKind::InvalidData, failure))
         }
@@ -186,7 +186,7 @@ impl Call {
             let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
             if is_refused { io::Error::new(error.kind(), OTHER_SECRET) } else { error }
         })?;
-        let Greeting { mut stream, incoming, .. } = greeting;
+        let (mut stream, incoming) = (greeting.channel.into_stream(), greeting.incoming);
         let mut welcome = BytesMut::new();
         ReplicaMessage::welcome(replica, None).encode(&mut welcome);
         write(&mut stream, &welcome).await?;

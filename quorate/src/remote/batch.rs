@@ -102,7 +102,7 @@ pub(super) struct Batch {
     /// The commands or queries, each prefixed with its length. A read barrier has none.
     pub(super) items: BytesMut,
     pub(super) terms: Terms,
-    /// Set when the client's thread takes the batch, so that callers need not read the clock.
+    /// Set when the batch leaves the queue, so that not every caller has to read the clock.
     pub(super) deadline: Nanos,
     callers: Completer,
     quota: Arc<Quota>,

@@ -2,13 +2,14 @@
 
 use super::application::Identify;
 use super::batch::{Quota, Terms};
-use super::borrower::CallerBorrower;
 use super::calls::TOPIC_BYTES_MAX;
-use super::driver::{Driver, Target};
+use super::driver::Driver;
 use super::feeds::{FeedRequest, RemoteSource};
 use super::options::{ClientOptions, Prefer, nanos};
 use super::queue::{Lane, Queue, Request};
 use super::session::{Opening, Session};
+use super::shared_link::SharedLink;
+use super::target::Target;
 use super::threads::IdleRuntime;
 use crate::test_host::TimeoutFactor;
 use quorate_consensus::{Nanos, Slot};
@@ -74,11 +75,9 @@ struct Shared {
 
 #[derive(Debug)]
 pub(super) struct Thread {
-    id: ThreadId,
-    /// The process that has the thread. A forked child has none to wait for.
-    process: u32,
-    borrower: Arc<CallerBorrower>,
-    factor: TimeoutFactor,
+    pub(super) id: ThreadId,
+    pub(super) link: Arc<SharedLink>,
+    pub(super) factor: TimeoutFactor,
 }
 
 impl Client {
@@ -121,19 +120,11 @@ impl Client {
         let factor = TimeoutFactor::from_environment().map_err(ConnectError::Environment)?;
         options.lengthen_default_timeouts(factor);
         let driver = Driver::new(options.clone(), target);
-        let queue = driver.queue();
-        let tasks = driver.tasks.clone();
-        let borrower = Arc::new(CallerBorrower::new(tasks.clone(), options.spin));
-        let run = async move {
-            tokio::select! {
-                () = tasks.run() => {}
-                () = tasks.executor().spawn(driver.run()) => {}
-            }
-        };
+        let (queue, link) = (driver.queue(), Arc::clone(&driver.shared));
         let runtime = IdleRuntime::new()?;
-        let thread = quorate_ffi::thread::spawn("quorate-client", move || runtime.run(run))?;
-        let (id, process) = (thread.thread().id(), std::process::id());
-        let thread = Thread { id, process, borrower, factor };
+        let run = move || runtime.run(driver.run());
+        let id = quorate_ffi::thread::spawn("quorate-client", run)?.thread().id();
+        let thread = Thread { id, link, factor };
         Ok(Self::of(queue, &options, Some(thread)))
     }
 
@@ -263,11 +254,9 @@ impl Client {
 
     #[inline]
     pub(super) fn add(&self, lane: Lane, quota: &Arc<Quota>, content: Option<&[u8]>) -> Pending {
-        let pending = self.shared.queue.add(lane, self.terms, quota, content);
+        let (pending, backlog) = self.shared.queue.add(lane, self.terms, quota, content);
         if let Some(thread) = &self.shared.thread {
-            // A caller that has replies to collect will make more requests soon.
-            let has_no_pending = || Arc::strong_count(&thread.borrower) == 1;
-            thread.borrower.on_request(|| has_no_pending() && quota.requests() <= 1);
+            thread.link.on_request(backlog, || quota.requests() <= 1);
         }
         pending.with_waiter(self.waiter())
     }
@@ -277,7 +266,7 @@ impl Client {
     #[must_use]
     #[doc(hidden)]
     pub fn waiter(&self) -> Option<Waiter> {
-        self.shared.thread.as_ref().map(|it| Waiter::new(Arc::clone(&it.borrower) as _))
+        self.shared.thread.as_ref().map(|it| Waiter::new(Arc::clone(&it.link) as _))
     }
 
     pub(super) fn push(&self, request: Request) {
@@ -287,7 +276,7 @@ impl Client {
 
     /// Call this before relying on the client's thread without a [`Waiter`].
     pub(super) fn hand_back(&self) {
-        self.shared.thread.iter().for_each(|thread| thread.borrower.hand_back());
+        self.shared.hand_back();
     }
 
     pub(super) fn new_key(&self) -> u64 {
@@ -309,13 +298,19 @@ pub(super) fn check_length(length: usize) -> Result<(), Reason> {
 
 impl Shared {
     fn close(&self, timeout_max: Nanos) -> Pending<()> {
-        self.thread.iter().for_each(|thread| thread.borrower.hand_back());
-        self.queue.close(timeout_max)
+        let closed = self.queue.close(timeout_max);
+        self.hand_back();
+        closed
+    }
+
+    fn hand_back(&self) {
+        self.thread.iter().for_each(|thread| thread.link.hand_back());
     }
 
     fn may_wait(&self) -> bool {
+        // A forked child has no thread to wait for.
         let is_other =
-            |it: &Thread| it.id != std::thread::current().id() && it.process == std::process::id();
+            |it: &Thread| it.id != std::thread::current().id() && it.link.is_own_process();
         may_block() && self.thread.as_ref().is_some_and(is_other)
     }
 }

@@ -60,13 +60,13 @@ struct Connection<'a> {
 
 /// Serves requests for `handle`'s replica until the connection closes.
 pub(super) async fn serve(
-    greeting: Greeting,
+    greeting: Greeting<'_>,
     handle: Handle,
     port: &PortShare,
     mover: Option<&Mover>,
 ) -> io::Result<()> {
-    let Greeting { stream, incoming, version, principal, .. } = greeting;
-    let (reader, mut writer) = tokio::io::split(stream);
+    let Greeting { channel, incoming, version, principal, .. } = greeting;
+    let (reader, mut writer) = tokio::io::split(channel.into_stream());
     let notifications = handle.subscribe();
     let calls = Mutex::new(Calls::on_port(&handle, principal, Arc::clone(&port.traffic)));
     let (on_room, on_query) = Default::default();

@@ -1,211 +1,187 @@
-//! The background thread of a [`super::Client`], which drives [`ClientState`] with real sockets and
-//! a real clock.
+//! The thread of a [`super::Client`]. It connects, runs the timers, and serves the connection
+//! unless a caller does.
 
-use super::connection::{self, PortShare};
-use super::handshake::{Duplex, Greeting, Guard};
-use super::options::{ClientOptions, nanos};
+use super::alarm::Alarm;
+use super::link::Link;
+use super::options::ClientOptions;
+use super::pipe::{Medium, Pipe};
 use super::queue::Queue;
-use super::shared_tasks::SharedTasks;
+use super::shared_link::{SharedLink, WATCH_INTERVAL};
 use super::state::{ClientState, Disconnect};
+use super::target::{Connected, Target};
 #[cfg(feature = "rdma")]
 use super::upgrade::{self, Dialer};
 use super::wire::{ReplicaMessage, StreamOffer};
-use bytes::BytesMut;
+use parking_lot::MappedMutexGuard;
 use quorate_consensus::Nanos;
-use quorate_replica::{Handle, Reason};
+use quorate_replica::Reason;
 use std::future::poll_fn;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
-use std::pin::Pin;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// Timeout for sending the last message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The least space for each read.
-const READ_BYTES: usize = 16 << 10;
 /// How much longer a client without requests waits after all addresses have failed. The pause
 /// quadruples each time, up to [`IDLE_PAUSE_MAX`], and a request ends it.
 const IDLE_PAUSE_MIN: Duration = Duration::from_millis(200);
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// A connection that has completed its handshake, and the name of its transport.
-pub(super) type Link = (Box<dyn Duplex>, &'static str);
 /// Resolves to a faster connection to the same replica.
-type Upgrade = Pin<Box<dyn Future<Output = Link> + Send>>;
+type Upgrade = Pin<Box<dyn Future<Output = Pipe> + Send>>;
 
-/// What a client connects to.
-#[derive(Clone)]
-pub(super) enum Target {
-    Network,
-    /// The replica in this process, whatever the address.
-    Local(Handle),
+/// What the client's thread does after a turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Work,
+    Poll,
+    Sleep,
 }
 
-impl Target {
-    /// Connects and runs the handshake. Returns its final message, and the replica's IP address.
-    /// With `tasks`, their borrower can poll the socket.
-    async fn connect(
-        self,
-        address: String,
-        options: ClientOptions,
-        limit: Nanos,
-        tasks: Option<SharedTasks>,
-    ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage, IpAddr)> {
-        let Self::Local(handle) = self else {
-            // Allow for the round trip that a secret's TLS handshake adds to the other three.
-            let limit = if options.secret.is_some() { limit.0 / 3 * 4 } else { limit.0 };
-            let attempt = Greeting::connect(&address, &options, tasks);
-            return timeout(Duration::from_nanos(limit), attempt).await?;
-        };
-        let (near, far) = tokio::io::duplex(256 << 10);
-        tokio::spawn(async move {
-            let greeting = Greeting::accept(Box::new(far), &Guard::default()).await?;
-            connection::serve(greeting, handle, &PortShare::new(None), None).await
-        });
-        let (stream, welcome) = Greeting::open(Box::new(near), &address, &options).await?;
-        Ok((stream, welcome, Ipv4Addr::LOCALHOST.into()))
-    }
+/// What the client's thread waits for on behalf of one connection.
+struct Watch {
+    /// `None` while the callers serve the connection, whose replies would wake us for nothing.
+    descriptor: Option<AsyncFd<RawFd>>,
+    /// Whether a read may find something.
+    is_readable: bool,
+    /// Rings when it is time to check on the callers.
+    callers: Alarm,
+    scouts: JoinSet<io::Result<(String, ReplicaMessage)>>,
+    upgrade: Upgrade,
+    /// The connection that is to replace this one.
+    upgraded: Option<Pipe>,
 }
 
-/// The timer for [`ClientState::poll_timeout`].
-struct Alarm {
-    /// The instant that times are measured from.
-    start: Instant,
-    sleep: Pin<Box<Sleep>>,
-    due: Option<Nanos>,
-}
-
-impl Alarm {
-    fn new(start: Instant) -> Self {
-        Self { start, sleep: Box::pin(sleep(Duration::ZERO)), due: None }
-    }
-
-    /// Resolves at `time`, or at an earlier time from a cancelled call. Keeping that time costs at
-    /// most one needless wake-up, whereas moving the timer would cost something for every request.
-    async fn ring_by(&mut self, time: Option<Nanos>) {
-        if let Some(time) = time
-            && self.due.is_none_or(|due| time < due)
-        {
-            self.due = Some(time);
-            self.sleep.as_mut().reset((self.start + Duration::from_nanos(time.0)).into());
-        }
-        if self.due.is_none() {
-            return std::future::pending().await;
-        }
-        self.sleep.as_mut().await;
-        self.due = None;
+impl Watch {
+    /// Returns whether the connection has had an event.
+    fn poll_descriptor(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(descriptor) = &self.descriptor else { return false };
+        let [is_readable, is_writable] =
+            [descriptor.poll_read_ready(context), descriptor.poll_write_ready(context)]
+                .map(|event| event.map_ok(|mut event| event.clear_ready()).is_ready());
+        self.is_readable |= is_readable;
+        is_readable || is_writable
     }
 }
 
 pub(super) struct Driver {
-    state: ClientState,
+    pub(super) shared: Arc<SharedLink>,
     options: ClientOptions,
     target: Target,
-    /// The instant that `state` and all deadlines measure time from.
-    start: Instant,
-    pub(super) tasks: SharedTasks,
     #[cfg(feature = "rdma")]
     dialer: Result<Dialer, String>,
 }
 
+impl Drop for Driver {
+    fn drop(&mut self) {
+        drop(self.shared.close());
+    }
+}
+
 impl Driver {
     pub(super) fn new(options: ClientOptions, target: Target) -> Self {
-        let tasks = SharedTasks::new(options.spin);
+        let link = Link::new(ClientState::new(&options, crate::random()), options.spin);
         Self {
-            state: ClientState::new(&options, crate::random()),
+            shared: Arc::new(SharedLink::new(link)),
             target,
-            start: Instant::now(),
             #[cfg(feature = "rdma")]
-            dialer: Dialer::new(&options, &tasks),
-            tasks,
+            dialer: Dialer::new(&options),
             options,
         }
     }
 
+    fn link(&self) -> MappedMutexGuard<'_, Link> {
+        self.shared.lock().expect("the driver closes the link last")
+    }
+
+    fn state<T>(&self, call: impl FnOnce(&mut ClientState, Nanos) -> T) -> T {
+        call(&mut self.link().state, self.shared.now())
+    }
+
     pub(super) fn queue(&self) -> Arc<Queue> {
-        Arc::clone(&self.state.queue)
+        Arc::clone(&self.link().state.queue)
     }
 
-    fn now(&self) -> Nanos {
-        nanos(self.start.elapsed())
+    fn address(&self) -> String {
+        self.link().state.address().to_owned()
     }
 
-    pub(super) async fn run(mut self) {
-        let mut upgraded = None;
+    pub(super) async fn run(self) {
+        let (queue, mut upgraded) = (self.queue(), None);
         loop {
-            let ((socket, transport), offer) = match upgraded.take() {
-                Some(link) => (link, None),
+            let (pipe, offer) = match upgraded.take() {
+                Some(pipe) => (pipe, None),
                 None => match self.connect().await {
                     Some(connected) => connected,
                     None => return,
                 },
             };
-            self.set_transport_name(Some(transport));
-            let disconnect = self.serve(socket, self.upgrade(offer), &mut upgraded).await;
-            self.set_transport_name(None);
+            *queue.transport.lock() = Some(pipe.transport);
+            let disconnect;
+            (disconnect, upgraded) = self.serve(pipe, self.upgrade(offer)).await;
+            *queue.transport.lock() = None;
             if disconnect == Disconnect::Close {
                 return;
             }
             let has_stopped = disconnect == Disconnect::Next(Reason::Stopped);
-            self.state.on_disconnect(disconnect, self.now());
+            self.state(|state, now| state.on_disconnect(disconnect, now));
             if has_stopped && matches!(self.target, Target::Local(_)) {
                 // No replica will ever answer, so every deadline may as well have passed.
-                return self.state.on_time(Nanos(u64::MAX));
+                if let Some(mut link) = self.shared.close() {
+                    link.state.on_time(Nanos(u64::MAX));
+                }
+                return;
             }
         }
-    }
-
-    fn set_transport_name(&self, transport: Option<&'static str>) {
-        *self.state.queue.transport.lock() = transport;
     }
 
     /// Never resolves unless both ends support a transport other than TCP.
     fn upgrade(&self, _offer: Option<(IpAddr, StreamOffer)>) -> Upgrade {
         #[cfg(feature = "rdma")]
         if let (Ok(dialer), Some(offer)) = (&self.dialer, _offer) {
-            let address = self.state.address().to_owned();
-            return Box::pin(dialer.clone().upgrade(address, offer, self.options.clone()));
+            return Box::pin(dialer.clone().upgrade(self.address(), offer, self.options.clone()));
         }
         Box::pin(std::future::pending())
     }
 
     /// Tries each address in turn until a replica answers. Returns `None` if the client has been
     /// closed and has nothing left to do.
-    async fn connect(&mut self) -> Option<(Link, Option<(IpAddr, StreamOffer)>)> {
+    async fn connect(&self) -> Option<(Pipe, Option<(IpAddr, StreamOffer)>)> {
         let mut idle_pause = IDLE_PAUSE_MIN;
-        while !self.state.is_done() {
-            let address = self.state.address().to_owned();
-            let limit = self.state.connect_timeout();
-            let tasks = Some(self.tasks.clone());
-            let attempt = self.target.clone().connect(address, self.options.clone(), limit, tasks);
+        while !self.state(|state, _| state.is_done()) {
+            let limit = self.state(|state, _| state.connect_timeout());
+            let attempt = self.target.clone().connect(self.address(), self.options.clone(), limit);
             let made = self.while_serving_callers(attempt).await?;
-            let made = made.map(|(socket, welcome, ip)| ((socket, "tcp"), welcome, ip));
             #[cfg(feature = "rdma")]
             let made = match made {
                 Ok(made) if upgrade::is_required(&self.options) => {
-                    let address = self.state.address().to_owned();
-                    let switch =
-                        upgrade::require(self.dialer.clone(), made, address, self.options.clone());
+                    let (dialer, options) = (self.dialer.clone(), self.options.clone());
+                    let switch = upgrade::require(dialer, made, self.address(), options);
                     self.while_serving_callers(switch).await?
                 }
                 made => made,
             };
 
-            let greeting = made.as_ref().map(|(_, message, _)| message);
-            if let Err(pause) = self.state.on_greeting(greeting, self.now()) {
+            let greeting = made.as_ref().map(|made| &made.welcome);
+            if let Err(pause) = self.state(|state, now| state.on_greeting(greeting, now)) {
                 self.while_serving_callers(sleep(Duration::from_nanos(pause.0))).await?;
                 let has_tried_all = pause > Nanos(0);
-                if has_tried_all && !self.state.has_requests() && !self.state.is_done() {
-                    let _ = timeout(idle_pause, self.take_requests()).await;
+                if has_tried_all && self.state(|it, _| !it.has_requests() && !it.is_done()) {
+                    let _ = timeout(idle_pause, self.shared.bell.0.notified()).await;
                     idle_pause = IDLE_PAUSE_MAX.min(4 * idle_pause);
                 }
-            } else if let Ok((link, ReplicaMessage::Welcome { streams, .. }, ip)) = made {
-                let offer = streams.filter(|_| link.1 == "tcp").map(|offer| (ip, offer));
-                return Some((link, offer));
+            } else if let Ok(Connected { pipe, welcome, ip }) = made
+                && let ReplicaMessage::Welcome { streams, .. } = welcome
+            {
+                let offer = streams.filter(|_| pipe.transport == "tcp").map(|offer| (ip, offer));
+                return Some((pipe, offer));
             }
         }
         None
@@ -213,109 +189,154 @@ impl Driver {
 
     /// Awaits `future` while still accepting requests and enforcing deadlines. Returns `None` if
     /// the client is closed first.
-    async fn while_serving_callers<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
-        tokio::pin!(future);
-        let mut alarm = Alarm::new(self.start);
-        while !self.state.is_done() {
-            let due = self.state.poll_timeout(self.now());
+    async fn while_serving_callers<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let mut future = pin!(future);
+        let mut alarm = Alarm::new(self.shared.start);
+        loop {
+            alarm.ring_by(self.state(|state, now| {
+                state.take_requests(now);
+                (!state.is_done()).then(|| state.poll_timeout(now))
+            })?);
+            let rung =
+                poll_fn(|it| if alarm.has_rung(it) { Poll::Ready(()) } else { Poll::Pending });
             tokio::select! {
                 done = &mut future => return Some(done),
-                () = self.take_requests() => {}
-                () = alarm.ring_by(due) => self.state.on_time(self.now()),
-            }
-        }
-        None
-    }
-
-    /// Waits for a request, then takes all that are queued.
-    async fn take_requests(&mut self) {
-        poll_fn(|context| self.state.queue.poll_ready(context)).await;
-        self.state.take_requests(self.now());
-    }
-
-    /// Serves one connection until it closes. If a faster connection replaces it, the new one is
-    /// stored in `upgraded`.
-    async fn serve(
-        &mut self,
-        socket: Box<dyn Duplex>,
-        mut upgrade: Upgrade,
-        upgraded: &mut Option<Link>,
-    ) -> Disconnect {
-        let broken = |error: io::Error| Disconnect::Next(Reason::Remote(error.to_string()));
-        let (mut reader, mut writer) = tokio::io::split(socket);
-        let mut incoming = BytesMut::new();
-        let mut out = BytesMut::new();
-        let mut alarm = Alarm::new(self.start);
-        let mut is_unflushed = false;
-        let mut scouts = JoinSet::new();
-        loop {
-            let now = self.now();
-            match self.state.poll_transmit(&mut out, now) {
-                None => is_unflushed |= !out.is_empty(),
-                Some(Disconnect::Close) => {
-                    let _ = timeout(CLOSE_TIMEOUT, async {
-                        writer.write_all(&out).await?;
-                        writer.shutdown().await
-                    })
-                    .await;
-                    return Disconnect::Close;
-                }
-                Some(disconnect) => return disconnect,
-            }
-
-            if let Some(address) = self.state.poll_scout(now) {
-                let limit = self.state.connect_timeout();
-                let attempt =
-                    self.target.clone().connect(address.clone(), self.options.clone(), limit, None);
-                scouts.spawn(async { attempt.await.map(|(_, welcome, _)| (address, welcome)) });
-            }
-
-            if incoming.capacity() - incoming.len() < READ_BYTES / 4 {
-                incoming.reserve(READ_BYTES);
-            }
-            let due = self.state.poll_timeout(now);
-            tokio::select! {
-                read = reader.read_buf(&mut incoming) => match read {
-                    Ok(0) => return broken(io::Error::other("the replica closed the connection")),
-                    Ok(_) => {
-                        if let Some(disconnect) = self.state.on_input(&mut incoming, self.now()) {
-                            return disconnect;
-                        }
-                    }
-                    Err(error) => return broken(error),
-                },
-                written = write_some(&mut writer, &mut out), if is_unflushed => match written {
-                    Ok(is_flushed) => is_unflushed = !is_flushed,
-                    Err(error) => return broken(error),
-                },
-                () = self.take_requests() => {}
-                Some(scouted) = scouts.join_next() => {
-                    if let Ok(Ok((address, welcome))) = scouted
-                        && let Some(disconnect) = self.state.on_scouted(&address, &welcome)
-                    {
-                        return disconnect;
-                    }
-                }
-                link = &mut upgrade => {
-                    *upgraded = Some(link);
-                    return Disconnect::Upgrade;
-                }
-                () = alarm.ring_by(due) => self.state.on_time(self.now()),
+                () = self.shared.bell.0.notified() => {}
+                () = rung => self.state(ClientState::on_time),
             }
         }
     }
-}
 
-/// Writes part of `out`, or flushes data that TLS has buffered. Returns `true` if nothing is left
-/// to send.
-async fn write_some(
-    writer: &mut (impl AsyncWrite + Unpin),
-    out: &mut BytesMut,
-) -> io::Result<bool> {
-    if out.is_empty() {
-        return writer.flush().await.map(|()| true);
+    /// Serves one connection until it closes. Also returns a faster one that replaces it.
+    async fn serve(&self, mut pipe: Pipe, upgrade: Upgrade) -> (Disconnect, Option<Pipe>) {
+        match &mut pipe.medium {
+            Medium::Socket(_) => {}
+            #[cfg(feature = "rdma")]
+            Medium::Stream(stream) => stream.set_waker(Arc::clone(&self.shared.bell).into()),
+        }
+        self.link().attach(pipe, self.shared.now());
+        let mut alarm = Alarm::new(self.shared.start);
+        let mut watch = Watch {
+            descriptor: None,
+            is_readable: true,
+            callers: Alarm::new(self.shared.start),
+            scouts: JoinSet::new(),
+            upgrade,
+            upgraded: None,
+        };
+
+        let mut bell = pin!(self.shared.bell.0.notified());
+        let (disconnect, mut pipe) = poll_fn(|context| {
+            while bell.as_mut().poll(context).is_ready() {
+                bell.set(self.shared.bell.0.notified());
+            }
+            let mut link = self.link();
+            let next = self.turn(&mut link, &mut watch, &mut alarm, context);
+            if let Some(disconnect) = link.end.take() {
+                self.shared.take_back();
+                return Poll::Ready((disconnect, link.pipe.take().expect("it was attached")));
+            }
+            drop(link);
+            if next == Next::Poll {
+                // The thread that will produce the input may need this core.
+                std::thread::yield_now();
+            }
+            if next != Next::Sleep {
+                context.waker().wake_by_ref();
+            }
+            Poll::Pending
+        })
+        .await;
+
+        // The runtime must forget the descriptor before the pipe closes it.
+        watch.descriptor = None;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while disconnect == Disconnect::Close
+            && pipe.finish().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+            && Instant::now() < deadline
+        {
+            sleep(Duration::from_nanos(WATCH_INTERVAL.0)).await;
+        }
+        (disconnect, watch.upgraded)
     }
-    writer.write_buf(out).await.map(|_| false)
+
+    /// Does all that is due, and registers `context` for all that may follow.
+    fn turn(
+        &self,
+        link: &mut Link,
+        watch: &mut Watch,
+        alarm: &mut Alarm,
+        context: &mut Context<'_>,
+    ) -> Next {
+        let now = self.shared.now();
+        let is_lent = self.shared.stays_lent(watch.callers.has_rung(context));
+        if is_lent {
+            watch.descriptor = None;
+            watch.callers.ring_by(Some(now + WATCH_INTERVAL));
+        } else if watch.descriptor.is_none()
+            && let Some(pipe) = link.open_pipe()
+        {
+            #[allow(deprecated, reason = "the replacement is unsafe, and the pipe outlives this")]
+            match AsyncFd::new(pipe.medium.as_fd().as_raw_fd()) {
+                Ok(descriptor) => watch.descriptor = Some(descriptor),
+                Err(error) => link.end = Some(Disconnect::Next(Reason::Remote(error.to_string()))),
+            }
+            watch.is_readable = true;
+        }
+
+        watch.poll_descriptor(context);
+        let is_stream = link.open_pipe().is_some_and(|it| it.transport != "tcp");
+        if !is_lent && (watch.is_readable || is_stream) {
+            watch.is_readable = link.receive(now) == Some(true);
+        }
+        if alarm.has_rung(context) {
+            link.state.on_time(now);
+        }
+        link.send(now);
+        self.look_elsewhere(link, watch, now, context);
+
+        alarm.ring_by(link.state.poll_timeout(now));
+        link.alarm = alarm.due;
+        if alarm.is_ringing(context) || watch.callers.is_ringing(context) {
+            Next::Work
+        } else if is_lent {
+            Next::Sleep
+        } else if watch.poll_descriptor(context) || watch.is_readable {
+            Next::Work
+        } else if link.polls_stream(now) {
+            Next::Poll
+        } else {
+            Next::Sleep
+        }
+    }
+
+    /// Asks other replicas who leads when it is time to, and ends the connection if there is a
+    /// better one.
+    fn look_elsewhere(
+        &self,
+        link: &mut Link,
+        watch: &mut Watch,
+        now: Nanos,
+        context: &mut Context<'_>,
+    ) {
+        if let Some(address) = link.state.poll_scout(now) {
+            let limit = link.state.connect_timeout();
+            let attempt = self.target.clone().connect(address.clone(), self.options.clone(), limit);
+            watch.scouts.spawn(async { attempt.await.map(|made| (address, made.welcome)) });
+        }
+        while link.end.is_none()
+            && let Poll::Ready(Some(scouted)) = watch.scouts.poll_join_next(context)
+        {
+            if let Ok(Ok((address, welcome))) = scouted {
+                link.end = link.state.on_scouted(&address, &welcome);
+            }
+        }
+        if link.end.is_none()
+            && let Poll::Ready(pipe) = watch.upgrade.as_mut().poll(context)
+        {
+            (link.end, watch.upgraded) = (Some(Disconnect::Upgrade), Some(pipe));
+        }
+    }
 }
 
 #[cfg(test)]
@@ -324,6 +345,8 @@ mod tests {
     use crate::Client;
     use crate::Replica;
     use crate::options::StorageBackend;
+    use crate::remote::client::Thread;
+    use crate::test_host::TimeoutFactor;
     use quorate_rig::machines::Counter;
 
     type Running = Pin<Box<dyn Future<Output = ()>>>;
@@ -331,7 +354,10 @@ mod tests {
     fn start(address: String) -> (Client, Running) {
         let options = ClientOptions::new([address]);
         let driver = Driver::new(options.clone(), Target::Network);
-        (Client::of(driver.queue(), &options, None), Box::pin(driver.run()))
+        let (id, link) = (std::thread::current().id(), Arc::clone(&driver.shared));
+        let factor = TimeoutFactor::from_environment().unwrap();
+        let client = Client::of(driver.queue(), &options, Some(Thread { id, link, factor }));
+        (client, Box::pin(driver.run()))
     }
 
     /// Runs `driver` for a minute of tokio's paused clock, and returns how often it was polled.

@@ -16,11 +16,9 @@
 //! connection never receives a MAC that it could use to guess the secret offline.
 
 use super::calls::Principal;
-use super::lent_socket::LentSocket;
 use super::moving::Mover;
 use super::options::ClientOptions;
-use super::shared_tasks::SharedTasks;
-use super::socket::Socket;
+use super::pipe::{Encryption, Established};
 use super::wire::{
     ClientMessage, Malformed, ReplicaMessage, VERSIONS, take_client_message, take_replica_message,
 };
@@ -31,10 +29,10 @@ use quorate_transport_tcp::rustls::pki_types::ServerName;
 use quorate_transport_tcp::rustls::{ClientConfig, ServerConfig};
 use quorate_transport_tcp::throwaway::{self, channel_binding};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// Maximum size of a frame before the welcome.
@@ -85,9 +83,32 @@ fn refused(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 
+/// The stream of a handshake.
+pub(crate) enum Channel<'a> {
+    Opaque(Box<dyn Duplex + 'a>),
+    /// A client takes its TLS session out afterwards.
+    ClientTls(Box<TlsStream<BufReader<Box<dyn Duplex + 'a>>>>),
+}
+
+impl<'a> Channel<'a> {
+    fn io(&mut self) -> &mut (dyn Duplex + 'a) {
+        match self {
+            Self::Opaque(stream) => stream,
+            Self::ClientTls(stream) => stream,
+        }
+    }
+
+    pub(crate) fn into_stream(self) -> Box<dyn Duplex + 'a> {
+        match self {
+            Self::Opaque(stream) => stream,
+            Self::ClientTls(stream) => stream,
+        }
+    }
+}
+
 /// A connection that is still in its handshake, and the bytes received so far.
-pub(crate) struct Greeting {
-    pub(crate) stream: Box<dyn Duplex>,
+pub(crate) struct Greeting<'a> {
+    pub(crate) channel: Channel<'a>,
     pub(crate) incoming: BytesMut,
     /// The shard that the client asked for.
     pub(super) shard: Option<u16>,
@@ -100,11 +121,11 @@ pub(crate) struct Greeting {
     exchanged: Vec<u8>,
 }
 
-impl Greeting {
-    fn new(stream: Box<dyn Duplex>, shard: Option<u16>) -> Self {
+impl<'a> Greeting<'a> {
+    fn new(stream: Box<dyn Duplex + 'a>, shard: Option<u16>) -> Self {
         let (incoming, exchanged) = Default::default();
         Self {
-            stream,
+            channel: Channel::Opaque(stream),
             incoming,
             shard,
             version: 0,
@@ -117,7 +138,7 @@ impl Greeting {
     /// Starts TLS as the server. Also returns whether the client has presented a certificate.
     async fn accept_tls(self, config: Arc<ServerConfig>) -> io::Result<(Self, bool)> {
         self.check_nothing_follows()?;
-        let stream = BufReader::with_capacity(INPUT_BYTES, self.stream);
+        let stream = BufReader::with_capacity(INPUT_BYTES, self.channel.into_stream());
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let session = stream.get_ref().1;
         let binding = Some(channel_binding(session)?);
@@ -129,7 +150,8 @@ impl Greeting {
         };
         #[cfg(not(feature = "tls"))]
         let principal = Principal::Anonymous;
-        Ok((Self { stream: Box::new(stream), binding, principal, ..self }, has_certificate))
+        let channel = Channel::Opaque(Box::new(stream));
+        Ok((Self { channel, binding, principal, ..self }, has_certificate))
     }
 
     async fn connect_tls(
@@ -138,10 +160,10 @@ impl Greeting {
         name: ServerName<'static>,
     ) -> io::Result<Self> {
         self.check_nothing_follows()?;
-        let stream = BufReader::with_capacity(INPUT_BYTES, self.stream);
+        let stream = BufReader::with_capacity(INPUT_BYTES, self.channel.into_stream());
         let stream = TlsConnector::from(config).connect(name, stream).await?;
         let binding = Some(channel_binding(stream.get_ref().1)?);
-        Ok(Self { stream: Box::new(stream), binding, ..self })
+        Ok(Self { channel: Channel::ClientTls(Box::new(stream)), binding, ..self })
     }
 
     /// Clear text that arrived before TLS started must not pass for a part of the session.
@@ -156,7 +178,7 @@ impl Greeting {
     }
 
     /// Runs the replica's side of the handshake, except for sending the welcome.
-    pub(crate) async fn accept(stream: Box<dyn Duplex>, guard: &Guard) -> io::Result<Self> {
+    pub(crate) async fn accept(stream: Box<dyn Duplex + 'a>, guard: &Guard) -> io::Result<Self> {
         let mut greeting = Self::new(stream, None);
         #[cfg(feature = "tls")]
         if let Some(tls) = &guard.tls {
@@ -209,31 +231,26 @@ impl Greeting {
         self.send(|out| refusal.encode(out)).await
     }
 
-    /// Connects over TCP and runs [`Greeting::open`]. Also returns the replica's IP address.
-    pub(super) async fn connect(
-        address: &str,
-        options: &ClientOptions,
-        tasks: Option<SharedTasks>,
-    ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage, IpAddr)> {
-        let socket = TcpStream::connect(address).await?;
-        socket.set_nodelay(true)?;
-        let peer = socket.peer_addr()?;
-        let socket: Box<dyn Duplex> = match tasks {
-            Some(tasks) => Box::new(LentSocket::new(socket, tasks)?),
-            None => Box::new(Socket(socket)),
+    /// Ends a client's handshake, and releases the stream that it has borrowed.
+    pub(super) fn finish(self) -> Established {
+        let encryption = match self.channel {
+            Channel::Opaque(_) => None,
+            Channel::ClientTls(stream) => {
+                let (reader, session) = stream.into_inner();
+                Some(Box::new(Encryption { session, received: reader.buffer().into() }))
+            }
         };
-        let (stream, welcome) = Self::open(socket, address, options).await?;
-        Ok((stream, welcome, peer.ip()))
+        Established { encryption, incoming: self.incoming }
     }
 
     /// Runs the client's side of the handshake. Returns the final message, which should be the
     /// welcome.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS needs a name"))]
     pub(crate) async fn open(
-        stream: Box<dyn Duplex>,
+        stream: Box<dyn Duplex + 'a>,
         address: &str,
         options: &ClientOptions,
-    ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage)> {
+    ) -> io::Result<(Self, ReplicaMessage)> {
         let mut greeting = Self::new(stream, options.shard);
         #[cfg(feature = "tls")]
         if let Some(config) =
@@ -249,17 +266,17 @@ impl Greeting {
             (ReplicaMessage::Challenge, Some(secret)) => {
                 greeting = greeting.prove(secret).await?;
                 let welcome = greeting.receive(take_replica_message).await?;
-                Ok((greeting.stream, welcome))
+                Ok((greeting, welcome))
             }
             (ReplicaMessage::Challenge, None) => {
                 Err(refused("the replica requires a secret: set `ClientOptions::secret`"))
             }
-            (refusal @ ReplicaMessage::Outcome { .. }, _) => Ok((greeting.stream, refusal)),
+            (refusal @ ReplicaMessage::Outcome { .. }, _) => Ok((greeting, refusal)),
             (_, Some(_)) => Err(refused(
                 "the client has a secret, but the replica has none: set `Builder::client_secret` \
                  on the replica, or remove `ClientOptions::secret`",
             )),
-            (welcome, None) => Ok((greeting.stream, welcome)),
+            (welcome, None) => Ok((greeting, welcome)),
         }
     }
 
@@ -282,8 +299,8 @@ impl Greeting {
         let mut out = BytesMut::new();
         encode(&mut out);
         self.exchanged.extend_from_slice(&out);
-        self.stream.write_all(&out).await?;
-        self.stream.flush().await
+        self.channel.io().write_all(&out).await?;
+        self.channel.io().flush().await
     }
 
     async fn receive<M, E: Into<io::Error>>(
@@ -295,7 +312,7 @@ impl Greeting {
                 return Ok(message);
             }
             let known = self.incoming.len();
-            if self.stream.read_buf(&mut self.incoming).await? == 0 {
+            if self.channel.io().read_buf(&mut self.incoming).await? == 0 {
                 let text = "the connection closed during the handshake: if this keeps happening, \
                             check the port, that the replica is not of an older release, and that \
                             either both ends use TLS or neither does";

@@ -349,7 +349,7 @@ async fn greet(accepted: Accepted, login: LoginFlag, port: Arc<Port>, spawner: S
     });
 }
 
-async fn serve(mut greeting: Greeting, port: &Port, mover: Option<&Mover>) -> io::Result<()> {
+async fn serve(mut greeting: Greeting<'_>, port: &Port, mover: Option<&Mover>) -> io::Result<()> {
     // Route only after authentication, so that outsiders cannot find out which shards exist.
     let handle = match port.router.route(greeting.shard) {
         Ok(handle) => handle,

@@ -6,9 +6,9 @@
 //! with the client secret and the replica's TLS settings (see `handshake.rs`).
 //!
 //! ```text
-//! Client, Session, Feed --> queue --> ClientState <--> driver <== socket ==> connection <--> Calls
-//!                                      | route                                               |
-//!                                      | unnamed, named: a pipeline each                  Handle
+//! Client, Session, Feed --> queue --> ClientState <--> link <=== pipe ===> connection <--> Calls
+//!                                      | route                                             |
+//!                                      | unnamed, named: a pipeline each                Handle
 //!                                      | queries, feeds
 //! ```
 //! [`state::ClientState`] and [`calls::Calls`] do no I/O, so the simulator runs both ends.
@@ -40,29 +40,33 @@
 //! the leader would get no service. With one session per command, commands would be unordered and
 //! the session table would grow without bound.
 
+mod alarm;
 mod application;
 mod batch;
-mod borrower;
 mod calls;
 mod client;
 mod connection;
 mod driver;
 mod feeds;
 mod handshake;
-mod lent_socket;
+mod link;
 mod listener;
 mod moving;
 mod named;
 mod options;
+mod pipe;
 mod pipeline;
 mod port;
 mod queries;
 mod queue;
 mod route;
 mod session;
+mod shared_link;
+#[cfg(feature = "rdma")]
 mod shared_tasks;
 mod socket;
 mod state;
+mod target;
 mod threads;
 mod traffic;
 mod unnamed;

@@ -20,7 +20,7 @@ const SHARED_DEADLINE: Nanos = Nanos::from_millis(16);
 /// Delay before a rejected group or query is retried.
 pub(super) const RETRY_AFTER: Nanos = Nanos::from_millis(20);
 /// Messages are encoded while fewer bytes than this are waiting for the socket.
-const OUT_BYTES: usize = 1 << 20;
+pub(super) const OUT_BYTES: usize = 1 << 20;
 /// Replies of this size are acknowledged even if no command follows them (rule S7).
 const LARGE_REPLY_BYTES: usize = 64 << 10;
 

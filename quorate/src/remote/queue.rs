@@ -7,12 +7,11 @@
 use super::batch::{Batch, Quota, Terms};
 use super::feeds::FeedRequest;
 use super::named::NamedRequest;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use quorate_consensus::{Nanos, Slot};
 use quorate_replica::{Consistency, Failure, Pending, Reason, Responder};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, Waker};
 
 /// How many of the newest requests are searched for an open batch. Callers often alternate between
 /// a few kinds, such as commands and queries.
@@ -36,7 +35,14 @@ pub(super) enum Request {
     Close(Nanos),
 }
 
-/// What a client's callers share with its state.
+/// How many commands and queries are queued, and how many were taken last time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Backlog {
+    pub(super) requests: u32,
+    pub(super) previous: u32,
+}
+
+/// What a client's callers share with its state. Whoever adds to it sees to it that it is taken.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     inner: Mutex<Inner>,
@@ -51,7 +57,7 @@ pub(super) struct Queue {
 #[derive(Debug, Default)]
 struct Inner {
     requests: Vec<Request>,
-    waker: Option<Waker>,
+    backlog: Backlog,
     is_closing: bool,
     closers: Vec<Responder<()>>,
     /// The result of closing, once no command is outstanding.
@@ -79,25 +85,34 @@ impl Queue {
         terms: Terms,
         quota: &Arc<Quota>,
         content: Option<&[u8]>,
-    ) -> Pending {
+    ) -> (Pending, Backlog) {
         let mut inner = self.inner.lock();
-        if let Some(open) = content.and_then(|content| inner.open_batch(lane, &terms, content)) {
-            return open.add(content);
-        }
-        drop(inner);
-
-        // A large request is copied without the lock.
-        let mut batch = Batch::new(terms, quota, content.map_or(0, |it| it.len() + 256));
-        let pending = batch.add(content);
-        self.push(Request::Batch(lane, batch));
-        pending
+        let pending = match content.and_then(|content| inner.open_batch(lane, &terms, content)) {
+            Some(open) => open.add(content),
+            None => {
+                // A large request is copied without the lock.
+                drop(inner);
+                let mut batch = Batch::new(terms, quota, content.map_or(0, |it| it.len() + 256));
+                let pending = batch.add(content);
+                inner = self.inner.lock();
+                if inner.is_closing {
+                    drop(inner);
+                    batch.reject(Reason::Stopped);
+                    return (pending, Backlog::default());
+                }
+                inner.requests.push(Request::Batch(lane, batch));
+                pending
+            }
+        };
+        inner.backlog.requests += 1;
+        (pending, inner.backlog)
     }
 
     /// Queues a request, or refuses it if the client is closed.
     pub(super) fn push(&self, request: Request) {
-        let inner = self.inner.lock();
+        let mut inner = self.inner.lock();
         if !inner.is_closing {
-            return enqueue(inner, request);
+            return inner.requests.push(request);
         }
         drop(inner);
         match request {
@@ -110,19 +125,11 @@ impl Queue {
 
     /// Takes all requests by swapping them with `empty`.
     pub(super) fn take(&self, empty: &mut Vec<Request>) {
-        std::mem::swap(&mut self.inner.lock().requests, empty);
-    }
-
-    /// Resolves when there are requests.
-    pub(super) fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
         let mut inner = self.inner.lock();
-        if !inner.requests.is_empty() {
-            return Poll::Ready(());
+        std::mem::swap(&mut inner.requests, empty);
+        if inner.backlog.requests > 0 {
+            inner.backlog = Backlog { requests: 0, previous: inner.backlog.requests };
         }
-        if inner.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker())) {
-            inner.waker = Some(context.waker().clone());
-        }
-        Poll::Pending
     }
 
     /// Takes no more requests. Resolves when no command is outstanding.
@@ -134,7 +141,7 @@ impl Queue {
         let (responder, pending) = Responder::of_value();
         inner.closers.push(responder);
         if !std::mem::replace(&mut inner.is_closing, true) {
-            enqueue(inner, Request::Close(timeout_max));
+            inner.requests.push(Request::Close(timeout_max));
         }
         pending
     }
@@ -173,11 +180,4 @@ impl Inner {
         }
         None
     }
-}
-
-fn enqueue(mut inner: MutexGuard<'_, Inner>, request: Request) {
-    inner.requests.push(request);
-    let waker = inner.waker.take();
-    drop(inner);
-    waker.into_iter().for_each(Waker::wake);
 }

@@ -1,22 +1,16 @@
-//! Decides which thread polls a port's RDMA streams, or a client's connection, and runs their
-//! tasks.
+//! Decides which thread polls a port's RDMA streams, and runs their tasks.
 //!
-//! Normally a tokio runtime thread does both. But often another thread is already waiting for the
-//! same traffic: a caller that waits for its reply, or the replica's thread that waits for a
-//! request. That thread can borrow the tasks and run them itself while the runtime thread sleeps.
-//! This saves two thread switches per message, and the core that the runtime thread would spend
-//! polling.
+//! Normally a tokio runtime thread does both. But often the replica's thread is already waiting for
+//! a request. It can borrow the tasks and run them itself while the runtime thread sleeps. This
+//! saves two thread switches per message, and the core that the runtime thread would spend polling.
 //!
 //! The borrower may stop polling without telling us, for example when it enters a long call into
 //! the application. The runtime thread therefore checks on it every [`WATCH_INTERVAL`] and takes
 //! the tasks back if it has gone quiet, so no task waits for more than two intervals.
 
-use super::lent_socket::Watch;
 use crate::front_end::Executor;
 use parking_lot::Mutex;
-#[cfg(feature = "rdma")]
 use quorate_replica::{FrontEnd, LocalClient};
-#[cfg(feature = "rdma")]
 use quorate_transport_rdma::stream::Poller;
 use std::pin::pin;
 use std::sync::Arc;
@@ -28,7 +22,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 /// The resolution of tokio's timers.
-pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(1);
+const WATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// How long one call may run tasks, roughly the cost of two thread switches. The runtime thread
 /// runs whatever is left.
 const TIME_SLICE: Duration = Duration::from_micros(30);
@@ -41,9 +35,7 @@ pub(super) struct SharedTasks(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     executor: Executor,
-    #[cfg(feature = "rdma")]
     poller: Arc<Poller>,
-    socket: Watch,
     /// The runtime's handle, while its thread is running. Whoever runs tasks holds this
     /// lock.
     runtime: Mutex<Option<Handle>>,
@@ -75,15 +67,12 @@ impl Wake for RuntimeWaker {
 impl SharedTasks {
     /// Creates an empty set whose streams are polled for `spin` after each read or write. No task
     /// runs until [`SharedTasks::run`] is called.
-    #[cfg_attr(not(feature = "rdma"), expect(unused_variables, reason = "only streams spin"))]
     pub(super) fn new(spin: Duration) -> Self {
         let runtime_waker = Arc::<RuntimeWaker>::default();
         let waker = Waker::from(Arc::clone(&runtime_waker));
         Self(Arc::new(Shared {
             executor: Executor::new(waker.clone()),
-            #[cfg(feature = "rdma")]
             poller: Arc::new(Poller::new(spin, waker)),
-            socket: Watch::default(),
             runtime: Mutex::default(),
             has_borrower: AtomicBool::new(false),
             runtime_waker,
@@ -94,11 +83,6 @@ impl SharedTasks {
         &self.0.executor
     }
 
-    pub(super) fn socket(&self) -> &Watch {
-        &self.0.socket
-    }
-
-    #[cfg(feature = "rdma")]
     pub(super) fn poller(&self) -> Arc<Poller> {
         Arc::clone(&self.0.poller)
     }
@@ -136,21 +120,21 @@ impl SharedTasks {
     }
 
     #[inline]
-    pub(super) fn is_lent(&self) -> bool {
+    fn is_lent(&self) -> bool {
         self.0.runtime_waker.is_lent.load(SeqCst)
     }
 
     /// Lends the tasks to the calling thread. A borrower calls this and polls in a loop, and calls
     /// `release` before it sleeps.
     #[inline]
-    pub(super) fn lend(&self) {
+    fn lend(&self) {
         self.0.has_borrower.store(true, Relaxed);
         self.set_lent(true);
     }
 
     /// Returns the tasks to the runtime thread.
     #[inline]
-    pub(super) fn release(&self) {
+    fn release(&self) {
         self.set_lent(false);
     }
 
@@ -158,7 +142,6 @@ impl SharedTasks {
     fn set_lent(&self, wanted: bool) {
         let RuntimeWaker { is_lent, notify } = &*self.0.runtime_waker;
         if is_lent.load(SeqCst) != wanted && is_lent.swap(wanted, SeqCst) != wanted {
-            self.0.socket.wake();
             // The runtime thread starts to check on the borrower, or to do the work.
             notify.notify_one();
         }
@@ -166,8 +149,7 @@ impl SharedTasks {
 
     /// Polls the streams, and returns whether a task is ready. Returns `None` if they are idle.
     #[inline]
-    pub(super) fn poll_streams(&self) -> Option<bool> {
-        #[cfg(feature = "rdma")]
+    fn poll_streams(&self) -> Option<bool> {
         if self.0.poller.is_active() {
             return Some(self.0.executor.has_tasks() || self.0.poller.poll());
         }
@@ -176,12 +158,12 @@ impl SharedTasks {
 
     /// Runs tasks on the calling thread for a few microseconds, after any other thread that is
     /// doing so.
-    pub(super) fn run_tasks(&self) {
+    fn run_tasks(&self) {
         self.run_on(self.0.runtime.lock().as_ref());
     }
 
     /// Like `run_tasks`, but leaves to the runtime thread whatever it cannot do at once.
-    pub(super) fn try_run_tasks(&self) {
+    fn try_run_tasks(&self) {
         if let Some(runtime) = self.0.runtime.try_lock() {
             self.run_on(runtime.as_ref());
         }
@@ -206,7 +188,6 @@ impl Drop for Closing<'_> {
         self.0.runtime.lock().take();
         // Clear the poller first. Once the executor is closed, a wake-up during a poll would drop a
         // stream while its lock is held.
-        #[cfg(feature = "rdma")]
         self.0.poller.clear();
         self.0.executor.close();
     }
@@ -214,10 +195,8 @@ impl Drop for Closing<'_> {
 
 /// Lets the replica's thread serve the client port's streams, as long as the thread is awake and
 /// the streams are active.
-#[cfg(feature = "rdma")]
 pub(super) struct ReplicaBorrower(pub(super) SharedTasks);
 
-#[cfg(feature = "rdma")]
 impl FrontEnd for ReplicaBorrower {
     fn poll(&mut self, _is_readable: bool) -> bool {
         let has_work = self.0.poll_streams();
@@ -251,7 +230,7 @@ async fn yield_to_runtime() {
     .await;
 }
 
-#[cfg(all(test, feature = "rdma"))]
+#[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;

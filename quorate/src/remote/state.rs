@@ -1,9 +1,9 @@
 //! The logic of a [`super::Client`], as a state machine without I/O or clocks.
 //!
 //! [`ClientState`] takes requests, received bytes and the current time. It produces bytes to send,
-//! request outcomes and the choice of replica. The client's thread (`driver.rs`) only connects it
-//! to a socket. The simulator connects it to a simulated network instead, so it tests the same
-//! retry and failover code that runs in production.
+//! request outcomes and the choice of replica. A link (`link.rs`) only connects it to a socket. The
+//! simulator connects it to a simulated network instead, so it tests the same retry and failover
+//! code that runs in production.
 
 use super::application::ApplicationCheck;
 use super::client::Client;

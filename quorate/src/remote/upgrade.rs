@@ -6,10 +6,11 @@
 //! it would after a broken connection. As a result, commands aren't delayed if a faulty device
 //! keeps the stream from opening, and the stream is as secure as the TCP connection.
 
-use super::driver::Link;
 use super::handshake::{Accepted, Greeting};
 use super::options::{ClientNetwork, ClientOptions};
+use super::pipe::{Medium, Pipe};
 use super::shared_tasks::SharedTasks;
+use super::target::Connected;
 use super::wire::{ReplicaMessage, StreamOffer};
 use crate::builder::Device;
 use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, Stream, TokioStream};
@@ -21,7 +22,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -33,6 +33,8 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an attempt may take before the replica's next address is tried alongside it.
 const HEAD_START: Duration = Duration::from_secs(1);
+/// How often to check that the replica is still there while a required stream opens.
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The replica's port for RDMA streams.
 #[derive(Debug)]
@@ -109,14 +111,13 @@ impl StreamPort {
 pub(super) struct Dialer {
     endpoint: Endpoint,
     transport: &'static str,
-    tasks: SharedTasks,
     /// The position of the address that has worked last. Replicas usually list theirs alike.
     preferred: Arc<AtomicUsize>,
 }
 
 impl Dialer {
     /// Fails if the client is configured for TCP only, or if setup fails, which is logged.
-    pub(super) fn new(options: &ClientOptions, tasks: &SharedTasks) -> Result<Self, String> {
+    pub(super) fn new(options: &ClientOptions) -> Result<Self, String> {
         let device = match &options.network {
             ClientNetwork::Tcp => return Err(String::new()),
             ClientNetwork::Rdma => Device::Nic,
@@ -127,12 +128,7 @@ impl Dialer {
             let mut endpoint = EndpointOptions::default();
             endpoint.connect.traffic_class = options.traffic_class;
             let endpoint = Endpoint::start(&library, endpoint)?;
-            Ok(Self {
-                endpoint,
-                transport: library.transport_name(),
-                tasks: tasks.clone(),
-                preferred: Arc::default(),
-            })
+            Ok(Self { endpoint, transport: library.transport_name(), preferred: Arc::default() })
         };
         let dialer = device.verbs().map_err(io::Error::other).and_then(start);
         dialer
@@ -146,17 +142,17 @@ impl Dialer {
             .map_err(|error| error.to_string())
     }
 
-    /// Retries until a stream completes its handshake. Returns the stream and its transport's name.
+    /// Retries until a stream completes its handshake.
     pub(super) async fn upgrade(
         self,
         address: String,
         (ip, offer): (IpAddr, StreamOffer),
         options: ClientOptions,
-    ) -> Link {
+    ) -> Pipe {
         let mut pause = RETRY_MIN;
         loop {
             match self.open(&address, (ip, &offer), &options).await {
-                Ok((link, _)) => return link,
+                Ok((pipe, _)) => return pipe,
                 Err(error) if pause == RETRY_MIN => {
                     tracing::warn!(%error, address, "cannot switch the connection to RDMA or shared memory, so the client \
                          stays on TCP and will retry");
@@ -175,14 +171,17 @@ impl Dialer {
         address: &str,
         (ip, offer): (IpAddr, &StreamOffer),
         options: &ClientOptions,
-    ) -> io::Result<(Link, ReplicaMessage)> {
+    ) -> io::Result<(Pipe, ReplicaMessage)> {
         let limit = SETUP_TIMEOUT.max(options.response_timeout);
         let stream = self.connect(ip, offer, limit).await?;
-        let stream = Box::new(TokioStream::new(stream, Some(self.tasks.poller()))?);
-        let (stream, welcome) = timeout(limit, Greeting::open(stream, address, options)).await??;
+        let mut stream = TokioStream::new(stream, None)?;
+        let handshake = Greeting::open(Box::new(&mut stream), address, options);
+        let (greeting, welcome) = timeout(limit, handshake).await??;
+        let established = greeting.finish();
+        let pipe = Pipe::new(Medium::Stream(stream.into_inner()), self.transport, established)?;
         match &welcome {
             ReplicaMessage::Welcome { streams: Some(its), .. } if its == offer => {
-                Ok(((stream, self.transport), welcome))
+                Ok((pipe, welcome))
             }
             _ => Err(io::Error::other(
                 "the RDMA stream reached a different replica than the TCP connection did; check \
@@ -232,24 +231,29 @@ pub(super) fn is_required(options: &ClientOptions) -> bool {
 /// Replaces a new TCP connection with a stream, before it has carried any request.
 pub(super) async fn require(
     dialer: Result<Dialer, String>,
-    ((mut socket, name), welcome, ip): (Link, ReplicaMessage, IpAddr),
+    Connected { mut pipe, welcome, ip }: Connected,
     address: String,
     options: ClientOptions,
-) -> io::Result<(Link, ReplicaMessage, IpAddr)> {
+) -> io::Result<Connected> {
     let unavailable = |why: &dyn std::fmt::Display| {
         io::Error::other(format!("RDMA is required but unavailable: {why}"))
     };
     let offer = match &welcome {
         ReplicaMessage::Welcome { streams: Some(offer), .. } => offer,
         ReplicaMessage::Welcome { .. } => return Err(unavailable(&"the replica has no RDMA port")),
-        _refusal => return Ok(((socket, name), welcome, ip)),
+        _refusal => return Ok(Connected { pipe, welcome, ip }),
     };
     let dialer = dialer.map_err(|why| unavailable(&why))?;
     // Only TCP tells us at once if the replica exits.
-    let has_exited = async { while let Ok(1..) = socket.read(&mut [0; 256]).await {} };
+    let has_exited = async {
+        while pipe.read().err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            sleep(EXIT_CHECK_INTERVAL).await;
+        }
+    };
     tokio::select! {
         opened = dialer.open(&address, (ip, offer), &options) => {
-            opened.map(|(link, welcome)| (link, welcome, ip)).map_err(|error| unavailable(&error))
+            let (pipe, welcome) = opened.map_err(|error| unavailable(&error))?;
+            Ok(Connected { pipe, welcome, ip })
         }
         () = has_exited => Err(io::Error::other("the replica closed the connection")),
     }
@@ -259,7 +263,7 @@ pub(super) async fn require(
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
     async fn a_stream_without_the_token_is_not_served() {

@@ -1,9 +1,10 @@
 //! [`TokioStream`]: a [`Stream`] for tokio.
 
+use super::connection::Connection;
 use super::{Poller, Stream};
 use parking_lot::Mutex;
 use quorate_ffi::verbs::CompletionChannel;
-use std::io::{self, IoSlice, Read, Write};
+use std::io::{self, IoSlice, Write};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker, ready};
@@ -12,8 +13,6 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 
 const READER: usize = 0;
 const WRITER: usize = 1;
-/// Maximum length of a read. The caller's buffer is zeroed up to this length first.
-const READ_BYTES_MAX: usize = 64 << 10;
 
 /// The wakers of the reading task and the writing task. The stream and its file descriptor each
 /// hold only one waker, which has to wake both.
@@ -33,12 +32,22 @@ impl Wake for Tasks {
 /// bytes, and the peer sees EOF when you drop the stream.
 #[derive(Debug)]
 pub struct TokioStream {
-    /// Declared before `stream`, so that it is dropped first and the endpoint's thread is the one
-    /// that closes the channel.
+    /// These two are declared before `stream`, so that they are dropped first and the endpoint's
+    /// thread is the one that frees the channel and the connection.
     channel: AsyncFd<CompletionChannel>,
+    polled: Option<Polled>,
     stream: Stream,
     tasks: Arc<Tasks>,
-    poller: Option<Arc<Poller>>,
+}
+
+/// A stream's membership in a [`Poller`].
+#[derive(Debug)]
+struct Polled(Arc<Poller>, Arc<Mutex<Connection>>);
+
+impl Drop for Polled {
+    fn drop(&mut self) {
+        self.0.forget(&self.1);
+    }
 }
 
 impl TokioStream {
@@ -58,7 +67,14 @@ impl TokioStream {
         let channel = AsyncFd::with_interest(stream.channel.clone(), Interest::READABLE)?;
         let tasks = Arc::<Tasks>::default();
         stream.set_waker(Arc::clone(&tasks).into());
-        Ok(Self { channel, stream, tasks, poller })
+        let polled = poller.map(|poller| Polled(poller, Arc::clone(&stream.connection)));
+        Ok(Self { channel, polled, stream, tasks })
+    }
+
+    /// Takes the stream out of the runtime.
+    #[must_use]
+    pub fn into_inner(self) -> Stream {
+        self.stream
     }
 
     fn poll<T>(
@@ -74,7 +90,7 @@ impl TokioStream {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
                     self.tasks.0.lock()[task] = None;
-                    self.poller.iter().for_each(|poller| poller.note_activity());
+                    self.polled.iter().for_each(|polled| polled.0.note_activity());
                     return Poll::Ready(result);
                 }
             }
@@ -86,28 +102,24 @@ impl TokioStream {
     }
 }
 
-impl Drop for TokioStream {
-    fn drop(&mut self) {
-        if let Some(poller) = &self.poller {
-            poller.forget(&self.stream.connection);
-        }
-    }
-}
-
 impl AsyncRead for TokioStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(poller) = &self.poller
-            && poller.watch(&self.stream.connection, context.waker())
+        if let Some(Polled(poller, connection)) = &self.polled
+            && poller.watch(connection, context.waker())
         {
             return Poll::Pending;
         }
 
-        let into = buffer.initialize_unfilled_to(buffer.remaining().min(READ_BYTES_MAX));
-        let count = ready!(self.poll(READER, context, |stream| stream.read(into)))?;
+        let count = ready!(self.poll(READER, context, |stream| {
+            // Only what has arrived is zeroed first, however large the buffer is.
+            stream.connection.lock().read(buffer.remaining(), |memory, range| {
+                memory.copy_out(range.start, buffer.initialize_unfilled_to(range.len()));
+            })
+        }))?;
         buffer.advance(count);
         Poll::Ready(Ok(()))
     }

@@ -11,8 +11,10 @@ use super::StreamError;
 use super::buffers::Buffers;
 use super::protocol::{MESSAGE_BYTES, Protocol};
 use super::send_ring::SendRing;
+use quorate_ffi::memory::SharedMemory;
 use quorate_ffi::verbs::{Completion, Notify, Poster, QueuePair, Remote, Status};
 use std::io;
+use std::ops::Range;
 use std::task::Waker;
 
 /// Maximum number of completion queue polls per call, so that a peer cannot monopolize the thread
@@ -87,14 +89,19 @@ impl Connection {
         self.waker = waker;
     }
 
-    pub(super) fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+    /// Has `copy` take a range of up to `bytes_max` out of the incoming buffer.
+    pub(super) fn read(
+        &mut self,
+        bytes_max: usize,
+        copy: impl FnOnce(&SharedMemory, Range<usize>),
+    ) -> io::Result<usize> {
         self.wait_for(Interest::Read)?;
         let result = match &self.end {
             Some(StreamError::Closed) if !self.protocol.is_readable() => Ok(0),
             Some(error) if !self.protocol.is_readable() => Err(error.clone().into()),
             _ => {
-                let range = self.protocol.read(into.len());
-                self.buffers.incoming.memory().copy_out(range.start, &mut into[..range.len()]);
+                let range = self.protocol.read(bytes_max);
+                copy(self.buffers.incoming.memory(), range.clone());
                 self.send_messages();
                 Ok(range.len())
             }

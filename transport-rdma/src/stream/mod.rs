@@ -27,6 +27,7 @@ pub use endpoint::{Acceptor, Connecting, Endpoint, EndpointOptions, REGISTERED_B
 pub use poller::Poller;
 
 use buffers::Buffers;
+use bytes::BytesMut;
 use connection::Connection;
 use parking_lot::Mutex;
 use protocol::Violation;
@@ -137,6 +138,16 @@ impl Stream {
         self.connection.lock().has_input()
     }
 
+    /// Like a read, but appends all that has arrived to `into`, without zeroing that first.
+    ///
+    /// # Errors
+    /// Those of a read.
+    pub fn append_to(&mut self, into: &mut BytesMut) -> io::Result<usize> {
+        let mut connection = self.connection.lock();
+        connection
+            .read(usize::MAX, |memory, range| memory.append_out(range.start, range.len(), into))
+    }
+
     /// Wakes any calls that can now proceed. As long as the caller promises that it
     /// `will_poll_again`, the file descriptor is not signaled.
     pub(crate) fn poll(&self, will_poll_again: bool) {
@@ -154,7 +165,9 @@ impl Stream {
 
 impl Read for Stream {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.connection.lock().read(into)
+        self.connection.lock().read(into.len(), |memory, range| {
+            memory.copy_out(range.start, &mut into[..range.len()]);
+        })
     }
 }
 

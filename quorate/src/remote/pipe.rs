@@ -1,0 +1,195 @@
+//! [`Pipe`], a client's connection after its handshake. It never blocks and needs no runtime, so
+//! any thread can use it.
+
+use bytes::{Buf, BytesMut};
+#[cfg(feature = "rdma")]
+use quorate_transport_rdma::stream::Stream;
+use quorate_transport_tcp::connections::shut_down;
+use quorate_transport_tcp::rustls::ClientConnection;
+use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
+use std::io::{self, BufRead, IoSlice, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+
+/// The least space for each read.
+const READ_BYTES: usize = 16 << 10;
+
+/// What carries a pipe's bytes.
+#[derive(Debug)]
+pub(super) enum Medium {
+    /// It is shared with a caller that blocks on it, which must not hold the pipe meanwhile.
+    Socket(Arc<OwnedFd>),
+    #[cfg(feature = "rdma")]
+    Stream(Stream),
+}
+
+impl Medium {
+    /// Appends to `into`, and returns whether there may be more to read.
+    fn read(&mut self, into: &mut BytesMut) -> io::Result<bool> {
+        if into.capacity() - into.len() < READ_BYTES / 4 {
+            into.reserve(READ_BYTES);
+        }
+        let space = into.capacity() - into.len();
+        let (count, has_more) = match self {
+            Self::Socket(socket) => {
+                quorate_ffi::socket::receive(socket, into).map(|count| (count, count == space))?
+            }
+            // Only a read that finds nothing makes the descriptor signal again.
+            #[cfg(feature = "rdma")]
+            Self::Stream(stream) => (stream.append_to(into)?, true),
+        };
+        if count == 0 { Err(closed()) } else { Ok(has_more) }
+    }
+}
+
+fn closed() -> io::Error {
+    io::Error::other("the replica closed the connection")
+}
+
+impl Write for Medium {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
+        match self {
+            // Unlike the library's threads, a caller's thread may not have blocked `SIGPIPE`.
+            Self::Socket(socket) => {
+                let control = &mut SendAncillaryBuffer::default();
+                Ok(sendmsg(socket, pieces, control, SendFlags::NOSIGNAL)?)
+            }
+            #[cfg(feature = "rdma")]
+            Self::Stream(stream) => stream.write_vectored(pieces),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl AsFd for Medium {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::Socket(socket) => socket.as_fd(),
+            #[cfg(feature = "rdma")]
+            Self::Stream(stream) => stream.as_fd(),
+        }
+    }
+}
+
+impl Drop for Medium {
+    fn drop(&mut self) {
+        match self {
+            Self::Socket(socket) => shut_down(socket),
+            #[cfg(feature = "rdma")]
+            Self::Stream(_) => {}
+        }
+    }
+}
+
+/// A TLS session, and the bytes that it has yet to decrypt.
+#[derive(Debug)]
+pub(super) struct Encryption {
+    pub(super) session: ClientConnection,
+    pub(super) received: BytesMut,
+}
+
+impl Encryption {
+    fn decrypt(&mut self, into: &mut BytesMut) -> io::Result<()> {
+        loop {
+            let mut reader = self.session.reader();
+            match reader.fill_buf() {
+                Ok([]) => return Err(closed()),
+                Ok(text) => {
+                    let count = text.len();
+                    into.extend_from_slice(text);
+                    reader.consume(count);
+                }
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+                Err(_) if self.received.is_empty() => return Ok(()),
+                Err(_) => {
+                    let count = self.session.read_tls(&mut &self.received[..])?;
+                    self.received.advance(count);
+                    self.session.process_new_packets().map_err(io::Error::other)?;
+                }
+            }
+        }
+    }
+}
+
+/// What a handshake leaves behind, apart from its medium.
+pub(super) struct Established {
+    pub(super) encryption: Option<Box<Encryption>>,
+    /// What has arrived behind the handshake's last message.
+    pub(super) incoming: BytesMut,
+}
+
+/// A connection to a replica, with its buffers of clear text.
+#[derive(Debug)]
+pub(super) struct Pipe {
+    pub(super) medium: Medium,
+    /// `tcp`, `rdma` or `shm`.
+    pub(super) transport: &'static str,
+    encryption: Option<Box<Encryption>>,
+    pub(super) incoming: BytesMut,
+    pub(super) outgoing: BytesMut,
+}
+
+impl Pipe {
+    pub(super) fn new(
+        medium: Medium,
+        transport: &'static str,
+        Established { mut encryption, mut incoming }: Established,
+    ) -> io::Result<Self> {
+        if let Some(encryption) = &mut encryption {
+            encryption.decrypt(&mut incoming)?;
+        }
+        Ok(Self { medium, transport, encryption, incoming, outgoing: BytesMut::new() })
+    }
+
+    /// Reads once, and returns whether there may be more. Even if it fails, it may have added to
+    /// `incoming`.
+    pub(super) fn read(&mut self) -> io::Result<bool> {
+        let Some(encryption) = &mut self.encryption else {
+            return self.medium.read(&mut self.incoming);
+        };
+        let has_more = self.medium.read(&mut encryption.received)?;
+        encryption.decrypt(&mut self.incoming).map(|()| has_more)
+    }
+
+    /// Writes all of `outgoing`, or fails with `WouldBlock`.
+    pub(super) fn write(&mut self) -> io::Result<()> {
+        while self.has_output() {
+            let count = match self.encryption.as_mut().map(|it| &mut it.session) {
+                None => self.medium.write(&self.outgoing)?,
+                Some(session) if session.wants_write() => {
+                    session.write_tls(&mut self.medium).map(|_| 0)?
+                }
+                Some(session) => session.writer().write(&self.outgoing)?,
+            };
+            self.outgoing.advance(count);
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_output(&self) -> bool {
+        !self.outgoing.is_empty()
+            || self.encryption.as_ref().is_some_and(|it| it.session.wants_write())
+    }
+
+    /// Succeeds once all output will reach the replica even if this process exits. Until then, it
+    /// fails with `WouldBlock`.
+    pub(super) fn finish(&mut self) -> io::Result<()> {
+        self.write()?;
+        if let Some(encryption) = &mut self.encryption {
+            encryption.session.send_close_notify();
+            self.write()?;
+        }
+        match &mut self.medium {
+            Medium::Socket(_) => Ok(()),
+            #[cfg(feature = "rdma")]
+            Medium::Stream(stream) => stream.deliver(),
+        }
+    }
+}

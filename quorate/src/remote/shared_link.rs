@@ -1,0 +1,267 @@
+//! [`SharedLink`] decides which thread serves a client's connection.
+//!
+//! A caller that waits alone writes, polls and reads by itself, which saves two thread switches per
+//! request. It keeps that job between its waits, because handing it back would wake the client's
+//! thread. Requests that it makes in the meantime are sent as one batch when it next waits.
+//!
+//! The client's thread serves all other callers. It also takes the job back from a caller that has
+//! not polled for a [`WATCH_INTERVAL`], so a request waits two intervals at most, whatever the
+//! callers do. All work happens under one lock, and so the choice affects only the speed.
+
+use super::link::Link;
+use super::options::nanos;
+use super::pipe::Medium;
+use super::queue::Backlog;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use quorate_consensus::Nanos;
+use quorate_replica::WaitingWork;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
+use std::task::Wake;
+use std::time::Instant;
+use tokio::sync::Notify;
+
+/// The resolution of the client's timers.
+pub(super) const WATCH_INTERVAL: Nanos = Nanos::from_millis(1);
+/// This many waits in a row must be lone ones before a caller takes the connection.
+const LONE_WAITS_MIN: u32 = 32;
+/// Requests are sent without a wait once this many have piled up.
+const UNSENT_MAX: u32 = 256;
+/// A caller that leaves requests unsent for longer has other work, which their round trip should
+/// overlap with.
+const UNSENT_TIME_MAX: Nanos = Nanos(250_000);
+const NOTHING_UNSENT: u64 = u64::MAX;
+
+/// Wakes the client's thread.
+#[derive(Debug, Default)]
+pub(super) struct Bell(pub(super) Notify);
+
+impl Wake for Bell {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// What a client's callers share with its thread.
+#[derive(Debug)]
+pub(super) struct SharedLink {
+    /// `None` once the client's thread has ended.
+    link: Mutex<Option<Link>>,
+    pub(super) bell: Arc<Bell>,
+    /// The instant that all of the link's times are measured from.
+    pub(super) start: Instant,
+    /// The process that has the client's thread. A forked child must not use its connection.
+    process: u32,
+    /// Whether reading is the callers' job. This and `is_working` only change under the lock.
+    is_lent: AtomicBool,
+    /// Whether a caller is in `work_until`. It may be blocked on the socket, and would then not
+    /// notice if another thread read its reply.
+    is_working: AtomicBool,
+    /// Whether a caller has polled since the client's thread last checked.
+    has_polled: AtomicBool,
+    /// What remains of [`LONE_WAITS_MIN`].
+    backoff: AtomicU32,
+    /// The number of callers that rely on another thread.
+    sleepers: AtomicUsize,
+    unsent_since: AtomicU64,
+}
+
+impl SharedLink {
+    pub(super) fn new(link: Link) -> Self {
+        Self {
+            link: Mutex::new(Some(link)),
+            bell: Arc::default(),
+            start: Instant::now(),
+            process: std::process::id(),
+            is_lent: AtomicBool::new(false),
+            is_working: AtomicBool::new(false),
+            has_polled: AtomicBool::new(false),
+            backoff: AtomicU32::new(LONE_WAITS_MIN),
+            sleepers: AtomicUsize::new(0),
+            unsent_since: AtomicU64::new(NOTHING_UNSENT),
+        }
+    }
+
+    pub(super) fn now(&self) -> Nanos {
+        nanos(self.start.elapsed())
+    }
+
+    pub(super) fn is_own_process(&self) -> bool {
+        std::process::id() == self.process
+    }
+
+    pub(super) fn lock(&self) -> Option<MappedMutexGuard<'_, Link>> {
+        MutexGuard::try_map(self.link.lock(), Option::as_mut).ok()
+    }
+
+    /// Takes the link away for good. Dropping it fails all requests that are left.
+    pub(super) fn close(&self) -> Option<Link> {
+        self.link.lock().take()
+    }
+
+    /// Called by the client's thread, which holds the lock. Returns whether the callers keep the
+    /// connection. `is_due` says whether a [`WATCH_INTERVAL`] has passed.
+    pub(super) fn stays_lent(&self, is_due: bool) -> bool {
+        let is_abandoned = is_due && !self.has_polled.swap(false, Relaxed);
+        let is_returned = self.backoff.load(SeqCst) > 0 && !self.is_working.load(SeqCst);
+        if is_abandoned || is_returned {
+            self.take_back();
+        }
+        self.is_lent.load(SeqCst)
+    }
+
+    /// The caller of this holds the lock.
+    pub(super) fn take_back(&self) {
+        self.is_lent.store(false, SeqCst);
+        self.is_working.store(false, SeqCst);
+        self.unsent_since.store(NOTHING_UNSENT, Relaxed);
+    }
+
+    /// Has the client's thread send what is queued, and serve the connection from now on.
+    pub(super) fn hand_back(&self) {
+        self.backoff.store(LONE_WAITS_MIN, SeqCst);
+        self.bell.0.notify_one();
+    }
+
+    /// Called after a request was queued. `is_only` says whether no other is outstanding.
+    #[inline]
+    pub(super) fn on_request(&self, backlog: Backlog, is_only: impl FnOnce() -> bool) {
+        if backlog.requests == 1 {
+            self.on_first_request(backlog.previous <= 1 && is_only());
+        } else if backlog.requests.is_multiple_of(UNSENT_MAX) && self.is_lent.load(Relaxed) {
+            self.send();
+        }
+    }
+
+    fn on_first_request(&self, is_lone: bool) {
+        if self.is_working.load(SeqCst) {
+            self.hand_back();
+        } else if is_lone {
+            self.send();
+        } else if self.is_lent.load(SeqCst) {
+            self.unsent_since.store(self.now().0, Relaxed);
+        } else {
+            self.bell.0.notify_one();
+        }
+    }
+
+    /// Sends the queued requests, or leaves that to the client's thread if it would have to wait.
+    fn send(&self) {
+        let mut guard = self.is_own_process().then(|| self.link.try_lock()).flatten();
+        let Some(Some(link)) = guard.as_deref_mut() else { return self.bell.0.notify_one() };
+        let now = self.now();
+        self.send_on(link, now);
+        let is_alarm_late = || {
+            let due = link.state.poll_timeout(now);
+            due.is_some_and(|due| link.alarm.is_none_or(|alarm| due < alarm))
+        };
+        if link.open_pipe().is_none() || !self.is_lent.load(Relaxed) && is_alarm_late() {
+            self.bell.0.notify_one();
+        }
+    }
+
+    fn send_on(&self, link: &mut Link, now: Nanos) {
+        if now.since(Nanos(self.unsent_since.swap(NOTHING_UNSENT, Relaxed))) > UNSENT_TIME_MAX {
+            self.hand_back();
+        }
+        link.send(now);
+    }
+
+    /// Serves the connection until `is_done`. Returns `None` if it gives up.
+    fn work(
+        &self,
+        guard: &mut MutexGuard<'_, Option<Link>>,
+        is_done: &mut dyn FnMut() -> bool,
+        pause: fn(),
+    ) -> Option<()> {
+        let mut now = self.now();
+        self.send_on(guard.as_mut()?, now);
+        while !is_done() {
+            let link = guard.as_mut()?;
+            self.has_polled.store(true, Relaxed);
+            let pipe = link.pipe.as_ref().filter(|_| link.end.is_none())?;
+            let has_output = pipe.has_output();
+            match &pipe.medium {
+                Medium::Socket(_) if link.socket_spin.continues(now) => {
+                    MutexGuard::unlocked(guard, pause);
+                }
+                Medium::Socket(socket) => {
+                    let socket = Arc::clone(socket);
+                    // Next to a longer wait, the thread switches hardly matter.
+                    MutexGuard::unlocked(guard, || wait_for(&socket, has_output)).then_some(())?;
+                }
+                #[cfg(feature = "rdma")]
+                Medium::Stream(_) => {
+                    link.polls_stream(now).then_some(())?;
+                    MutexGuard::unlocked(guard, pause);
+                }
+            }
+
+            let link = guard.as_mut().filter(|_| self.is_working.load(Relaxed))?;
+            now = self.now();
+            let has_received = link.receive(now).is_some();
+            if has_received {
+                link.socket_spin.on_work(now);
+            }
+            if has_received || has_output {
+                link.send(now);
+            }
+        }
+        Some(())
+    }
+}
+
+/// Blocks for up to a [`WATCH_INTERVAL`], and returns whether `socket` is ready.
+fn wait_for(socket: &OwnedFd, has_output: bool) -> bool {
+    let flags = if has_output { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
+    let timeout = Timespec { tv_sec: 0, tv_nsec: WATCH_INTERVAL.0 as _ };
+    poll(&mut [PollFd::new(socket, flags)], Some(&timeout)) == Ok(1)
+}
+
+impl WaitingWork for SharedLink {
+    fn work_until(&self, is_done: &mut dyn FnMut() -> bool, pause: fn()) -> bool {
+        if self.sleepers.load(SeqCst) > 0 {
+            self.backoff.store(LONE_WAITS_MIN, SeqCst);
+            return false;
+        }
+        let is_backing_off = self.backoff.try_update(SeqCst, SeqCst, |it| it.checked_sub(1));
+        if is_backing_off.is_ok() || !self.is_own_process() {
+            return false;
+        }
+
+        let mut guard = self.link.lock();
+        let is_connected = guard.as_ref().is_some_and(|link| link.open_pipe().is_some());
+        if !is_connected || self.is_working.swap(true, SeqCst) {
+            return false;
+        }
+        self.has_polled.store(true, Relaxed);
+        if !self.is_lent.swap(true, SeqCst) {
+            // The client's thread must stop watching the connection, and start watching us.
+            self.bell.0.notify_one();
+        }
+        let has_finished = self.work(&mut guard, is_done, pause).is_some();
+        self.is_working.store(false, SeqCst);
+        let is_connected = guard.as_ref().is_some_and(|link| link.open_pipe().is_some());
+        drop(guard);
+
+        let is_alone = self.sleepers.load(SeqCst) == 0 && self.backoff.load(SeqCst) == 0;
+        if !(has_finished && is_connected && is_alone) {
+            self.hand_back();
+        }
+        has_finished
+    }
+
+    fn add_sleeper(&self) {
+        self.sleepers.fetch_add(1, SeqCst);
+        if self.is_lent.load(SeqCst) {
+            self.hand_back();
+        }
+    }
+
+    fn remove_sleeper(&self) {
+        self.sleepers.fetch_sub(1, SeqCst);
+    }
+}
