@@ -83,8 +83,11 @@ impl Application for KeyValueStore {
         if let Ok((_, Command::Effects { writes, .. })) = Command::decode_addressed(command)
             && !writes.is_empty()
         {
+            let mut header = BytesMut::new();
+            Token::Unchanged.encode(&mut header);
+            let reply = &reply[start..];
             assert!(
-                reply[start..] == versions,
+                reply.strip_prefix(&header[..]).unwrap_or(reply) == versions,
                 "S13: a script's effects were applied to a different state than the script saw"
             );
         }

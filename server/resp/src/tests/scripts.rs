@@ -338,9 +338,23 @@ async fn scripts_that_change_nothing_skip_the_log() {
         "redis.call('del', 'a') redis.call('lpop', 'a') redis.call('zremrangebyscore', 'a', 0, 1)",
         "redis.pcall('incr', 'lock')",
     ] {
-        assert_eq!(logged_runs(&mut c, &backend, "EVAL", script).await, 4, "{script}");
+        assert_eq!(logged_runs(&mut c, &backend, "EVAL", script).await, 1, "{script}");
     }
     assert!(backend.0.freshness.lock().iter().all(|it| *it == Freshness::Linearizable));
+}
+
+#[tokio::test]
+async fn a_pipeline_of_scripts_that_often_write_is_not_tried_as_a_read() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    let script = "if ARGV[1] then redis.call('incr', 'n') end return 1";
+    let [idle, busy] = [encode(&["EVAL", script, "0"]), encode(&["EVAL", script, "0", "x"])];
+    for _ in 0..10 {
+        backend.take_calls();
+        c.send(&[&busy[..], &idle.repeat(9)].concat()).await;
+        c.expect(&":1\r\n".repeat(10)).await;
+    }
+    assert_eq!(backend.take_calls(), (1, 0));
 }
 
 /// Each of these counts no modification of a key, or could be mistaken for a no-op.
