@@ -29,8 +29,8 @@ use tokio::time::{sleep, timeout};
 
 /// Timeout for sending the last message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much longer a client without requests waits after all addresses have failed. The pause
-/// quadruples each time, up to [`IDLE_PAUSE_MAX`], and a request ends it.
+/// The extra reconnect delay for an idle client once every address has failed. It quadruples each
+/// round, up to [`IDLE_PAUSE_MAX`]. A new request cuts it short.
 const IDLE_PAUSE_MIN: Duration = Duration::from_millis(200);
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(10);
 
@@ -47,12 +47,12 @@ enum Next {
 
 /// What the client's thread waits for on behalf of one connection.
 struct Watch {
-    /// `None` while the callers serve the connection, whose replies would wake us for nothing.
+    /// `None` while a caller serves the connection, so that replies don't wake this thread.
     descriptor: Option<AsyncFd<RawFd>>,
     /// Whether a read may find something.
     is_readable: bool,
-    /// Rings when it is time to check on the callers.
-    callers: Alarm,
+    /// Rings when it is time to check that a caller is still polling the connection.
+    watchdog: Alarm,
     scouts: JoinSet<io::Result<(String, ReplicaMessage)>>,
     upgrade: Upgrade,
     /// The connection that is to replace this one.
@@ -219,7 +219,7 @@ impl Driver {
         let mut watch = Watch {
             descriptor: None,
             is_readable: true,
-            callers: Alarm::new(self.shared.start),
+            watchdog: Alarm::new(self.shared.start),
             scouts: JoinSet::new(),
             upgrade,
             upgraded: None,
@@ -260,7 +260,7 @@ impl Driver {
         (disconnect, watch.upgraded)
     }
 
-    /// Does all that is due, and registers `context` for all that may follow.
+    /// Handles ready I/O and expired timers, and registers the waker for the next ones.
     fn turn(
         &self,
         link: &mut Link,
@@ -269,10 +269,10 @@ impl Driver {
         context: &mut Context<'_>,
     ) -> Next {
         let now = self.shared.now();
-        let is_lent = self.shared.stays_lent(watch.callers.has_rung(context));
+        let is_lent = self.shared.update_lending(watch.watchdog.has_rung(context));
         if is_lent {
             watch.descriptor = None;
-            watch.callers.ring_by(Some(now + WATCH_INTERVAL));
+            watch.watchdog.ring_by(Some(now + WATCH_INTERVAL));
         } else if watch.descriptor.is_none()
             && let Some(pipe) = link.open_pipe()
         {
@@ -293,11 +293,11 @@ impl Driver {
             link.state.on_time(now);
         }
         link.send(now);
-        self.look_elsewhere(link, watch, now, context);
+        self.poll_better_connection(link, watch, now, context);
 
         alarm.ring_by(link.state.poll_timeout(now));
         link.alarm = alarm.due;
-        if alarm.is_ringing(context) || watch.callers.is_ringing(context) {
+        if alarm.is_ringing(context) || watch.watchdog.is_ringing(context) {
             Next::Work
         } else if is_lent {
             Next::Sleep
@@ -310,9 +310,9 @@ impl Driver {
         }
     }
 
-    /// Asks other replicas who leads when it is time to, and ends the connection if there is a
-    /// better one.
-    fn look_elsewhere(
+    /// Asks another replica who leads, if that is due. Ends this connection if the answer names a
+    /// better replica, or if a transport upgrade is ready.
+    fn poll_better_connection(
         &self,
         link: &mut Link,
         watch: &mut Watch,

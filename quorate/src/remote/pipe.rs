@@ -11,13 +11,13 @@ use std::io::{self, BufRead, IoSlice, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-/// The least space for each read.
+/// The space reserved in the read buffer whenever less than a quarter of this is free.
 const READ_BYTES: usize = 16 << 10;
 
 /// What carries a pipe's bytes.
 #[derive(Debug)]
 pub(super) enum Medium {
-    /// It is shared with a caller that blocks on it, which must not hold the pipe meanwhile.
+    /// In an `Arc`, so that a caller can block on the socket without holding the link's lock.
     Socket(Arc<OwnedFd>),
     #[cfg(feature = "rdma")]
     Stream(Stream),
@@ -118,10 +118,10 @@ impl Encryption {
     }
 }
 
-/// What a handshake leaves behind, apart from its medium.
+/// The TLS state and the buffered input that a pipe inherits from the handshake.
 pub(super) struct Established {
     pub(super) encryption: Option<Box<Encryption>>,
-    /// What has arrived behind the handshake's last message.
+    /// Clear text that arrived after the last handshake message.
     pub(super) incoming: BytesMut,
 }
 

@@ -26,12 +26,12 @@ use tokio::sync::Notify;
 
 /// The resolution of the client's timers.
 pub(super) const WATCH_INTERVAL: Nanos = Nanos::from_millis(1);
-/// This many waits in a row must be lone ones before a caller takes the connection.
+/// A caller takes over the connection after this many consecutive waits with no other waiter.
 const LONE_WAITS_MIN: u32 = 32;
 /// Requests are sent without a wait once this many have piled up.
 const UNSENT_MAX: u32 = 256;
-/// A caller that leaves requests unsent for longer has other work, which their round trip should
-/// overlap with.
+/// If requests stay unsent for longer than this, the caller is busy with other work. The client's
+/// thread then takes over, so that later round trips overlap with that work.
 const UNSENT_TIME_MAX: Nanos = Nanos(250_000);
 const NOTHING_UNSENT: u64 = u64::MAX;
 
@@ -62,9 +62,9 @@ pub(super) struct SharedLink {
     is_working: AtomicBool,
     /// Whether a caller has polled since the client's thread last checked.
     has_polled: AtomicBool,
-    /// What remains of [`LONE_WAITS_MIN`].
+    /// The uncontended waits that are still required before a caller may take over.
     backoff: AtomicU32,
-    /// The number of callers that rely on another thread.
+    /// The number of callers that wait for another thread to read their replies.
     sleepers: AtomicUsize,
     unsent_since: AtomicU64,
 }
@@ -102,9 +102,10 @@ impl SharedLink {
         self.link.lock().take()
     }
 
-    /// Called by the client's thread, which holds the lock. Returns whether the callers keep the
-    /// connection. `is_due` says whether a [`WATCH_INTERVAL`] has passed.
-    pub(super) fn stays_lent(&self, is_due: bool) -> bool {
+    /// Takes the connection back if the callers have returned it or stopped polling, and returns
+    /// whether it is still lent. `is_due` says whether a [`WATCH_INTERVAL`] has passed. Only the
+    /// client's thread calls this, with the lock held.
+    pub(super) fn update_lending(&self, is_due: bool) -> bool {
         let is_abandoned = is_due && !self.has_polled.swap(false, Relaxed);
         let is_returned = self.backoff.load(SeqCst) > 0 && !self.is_working.load(SeqCst);
         if is_abandoned || is_returned {
@@ -126,20 +127,20 @@ impl SharedLink {
         self.bell.0.notify_one();
     }
 
-    /// Called after a request was queued. `is_only` says whether no other is outstanding.
+    /// Called after a request was queued.
     #[inline]
-    pub(super) fn on_request(&self, backlog: Backlog, is_only: impl FnOnce() -> bool) {
+    pub(super) fn on_request(&self, backlog: Backlog, is_only_outstanding: impl FnOnce() -> bool) {
         if backlog.requests == 1 {
-            self.on_first_request(backlog.previous <= 1 && is_only());
+            self.on_first_request(backlog.previous <= 1 && is_only_outstanding());
         } else if backlog.requests.is_multiple_of(UNSENT_MAX) && self.is_lent.load(Relaxed) {
             self.send();
         }
     }
 
-    fn on_first_request(&self, is_lone: bool) {
+    fn on_first_request(&self, should_send_now: bool) {
         if self.is_working.load(SeqCst) {
             self.hand_back();
-        } else if is_lone {
+        } else if should_send_now {
             self.send();
         } else if self.is_lent.load(SeqCst) {
             self.unsent_since.store(self.now().0, Relaxed);
@@ -148,7 +149,7 @@ impl SharedLink {
         }
     }
 
-    /// Sends the queued requests, or leaves that to the client's thread if it would have to wait.
+    /// Sends the queued requests if the lock is free. Otherwise wakes the client's thread to do so.
     fn send(&self) {
         let mut guard = self.is_own_process().then(|| self.link.try_lock()).flatten();
         let Some(Some(link)) = guard.as_deref_mut() else { return self.bell.0.notify_one() };
@@ -190,7 +191,8 @@ impl SharedLink {
                 }
                 Medium::Socket(socket) => {
                     let socket = Arc::clone(socket);
-                    // Next to a longer wait, the thread switches hardly matter.
+                    // On a timeout, hand the connection back. Two thread switches are negligible
+                    // compared with a wait this long.
                     MutexGuard::unlocked(guard, || wait_for(&socket, has_output)).then_some(())?;
                 }
                 #[cfg(feature = "rdma")]
