@@ -180,7 +180,7 @@ impl Driver {
             } else if let Ok(Connected { pipe, welcome, ip }) = made
                 && let ReplicaMessage::Welcome { streams, .. } = welcome
             {
-                let offer = streams.filter(|_| pipe.transport == "tcp").map(|offer| (ip, offer));
+                let offer = streams.filter(|_| !pipe.is_stream()).map(|offer| (ip, offer));
                 return Some((pipe, offer));
             }
         }
@@ -285,7 +285,7 @@ impl Driver {
         }
 
         watch.poll_descriptor(context);
-        let is_stream = link.open_pipe().is_some_and(|it| it.transport != "tcp");
+        let is_stream = link.open_pipe().is_some_and(Pipe::is_stream);
         if !is_lent && (watch.is_readable || is_stream) {
             watch.is_readable = link.receive(now) == Some(true);
         }

@@ -1,7 +1,7 @@
 //! [`Link`] passes bytes between a client's state and its connection, on whichever thread has it.
 
 use super::options::nanos;
-use super::pipe::{Medium, Pipe};
+use super::pipe::Pipe;
 use super::pipeline::OUT_BYTES;
 use super::state::{ClientState, Disconnect};
 use quorate_consensus::Nanos;
@@ -57,7 +57,7 @@ impl Link {
     /// Whether the connection is a stream that was just used. Polling it then saves an interrupt
     /// and a system call for each message.
     pub(super) fn polls_stream(&self, now: Nanos) -> bool {
-        self.pipe.as_ref().is_some_and(|pipe| !matches!(pipe.medium, Medium::Socket(_)))
+        self.pipe.as_ref().is_some_and(Pipe::is_stream)
             && now.since(self.active_at) < self.stream_spin
     }
 
@@ -87,7 +87,7 @@ impl Link {
         let is_polling = self.polls_stream(now);
         let pipe = self.pipe.as_mut().filter(|_| self.end.is_none())?;
         #[cfg(feature = "rdma")]
-        if let Medium::Stream(stream) = &mut pipe.medium
+        if let super::pipe::Medium::Stream(stream) = &mut pipe.medium
             && is_polling
             && !stream.has_input()
         {

@@ -173,6 +173,10 @@ impl Pipe {
         Ok(())
     }
 
+    pub(super) fn is_stream(&self) -> bool {
+        !matches!(self.medium, Medium::Socket(_))
+    }
+
     pub(super) fn has_output(&self) -> bool {
         !self.outgoing.is_empty()
             || self.encryption.as_ref().is_some_and(|it| it.session.wants_write())
