@@ -402,18 +402,18 @@ impl SessionTable {
     /// The original replies to `count` commands starting at `first`, as length-prefixed items.
     /// Returns `None` if any of them was not applied, or if its reply has been dropped.
     #[must_use]
-    pub fn outcomes(&self, session: u64, first: u64, count: u32) -> Option<Bytes> {
+    pub fn outcomes(&self, session: u64, first: u64, count: u32) -> Option<ReplyPayload> {
         let kept = &self.get(session)?.outcomes;
         let after = kept.partition_point(|outcome| outcome.first <= first);
         let whole = kept.get(after.checked_sub(1)?)?;
         if (whole.first, whole.count) == (first, count) {
-            return Some(whole.replies.clone().into());
+            return Some(whole.replies.clone());
         }
         let mut items = BytesMut::new();
         for sequence in first..first.checked_add(u64::from(count))? {
             put_item(&mut items, &self.outcome(session, sequence)?);
         }
-        Some(items.freeze())
+        Some(items.freeze().into())
     }
 }
 
@@ -628,8 +628,8 @@ mod tests {
             ));
             table.record(5, first, texts.len() as u32, replies(texts).into());
         }
-        assert_eq!(table.outcomes(5, 1, 2), Some(replies(&["a", "b"])));
-        assert_eq!(table.outcomes(5, 2, 2), Some(replies(&["b", "c"])));
+        assert_eq!(table.outcomes(5, 1, 2).map(Bytes::from), Some(replies(&["a", "b"])));
+        assert_eq!(table.outcomes(5, 2, 2).map(Bytes::from), Some(replies(&["b", "c"])));
         assert_eq!(table.outcomes(5, 3, 2), None);
         assert_eq!(table.outcomes(6, 1, 1), None);
         let mut later = group(5, 4, 1);

@@ -5,7 +5,7 @@
 //! change. Words are loaded and stored atomically. Anything else has to be copied out before you
 //! can look at it.
 
-use bytes::BytesMut;
+use bytes::BufMut;
 use core::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use memmap2::{Advice, MmapOptions, MmapRaw};
 use rustix::fs::{SealFlags, fcntl_get_seals};
@@ -99,23 +99,26 @@ impl SharedMemory {
     /// As [`SharedMemory::copy_out`], but appends to `into`, without zeroing that memory first.
     ///
     /// # Panics
-    /// If the range is out of bounds.
+    /// If the range is out of bounds, or longer than the next chunk of `into`.
     #[inline]
-    pub fn append_out(&self, offset: usize, length: usize, into: &mut BytesMut) {
+    pub fn append_out(&self, offset: usize, length: usize, into: &mut impl BufMut) {
         self.check(offset, length);
-        let start = into.len();
         if !CAN_COPY_RACING {
-            into.resize(start + length, 0);
-            return self.copy_words_out(offset, &mut into[start..]);
+            let mut piece = [0; 4096];
+            for start in (0..length).step_by(piece.len()) {
+                let piece = &mut piece[..(length - start).min(4096)];
+                self.copy_words_out(offset + start, piece);
+                into.put_slice(piece);
+            }
+            return;
         }
 
-        into.reserve(length);
         let from = self.map.as_ptr().wrapping_add(offset);
-        let to = &mut into.spare_capacity_mut()[..length];
+        let to = &mut into.chunk_mut()[..length];
         // SAFETY: as in `copy_out`; the target is an exclusive slice of this length.
-        unsafe { copy_racing(from, to.as_mut_ptr().cast(), length) };
-        // SAFETY: `set_len` requires initialized bytes within the capacity. The copy wrote them.
-        unsafe { into.set_len(start + length) };
+        unsafe { copy_racing(from, to.as_mut_ptr(), length) };
+        // SAFETY: this many bytes of the chunk must be initialized. The copy wrote them.
+        unsafe { into.advance_mut(length) };
     }
 
     /// Copies bytes in. Concurrent reads and writes of the same range are allowed.
@@ -412,7 +415,8 @@ mod tests {
             found.fill(0xaa);
             memory.copy_out(offset, &mut found[offset..][..length]);
             assert_eq!(found, expected, "{length} bytes out");
-            let mut appended = BytesMut::from(&expected[..offset]);
+            let mut appended = bytes::BytesMut::from(&expected[..offset]);
+            appended.reserve(length);
             memory.append_out(offset, length, &mut appended);
             assert_eq!(appended, expected[..offset + length], "{length} bytes appended");
         }

@@ -16,8 +16,7 @@ const CALLERS: u64 = 3;
 /// A secret encrypts the connection.
 const SECRETS: [Option<&str>; 2] = [None, Some("the secret of the clients")];
 
-/// Counts commands. A non-empty command blocks the replica's thread, possibly while it has borrowed
-/// the tasks.
+/// Counts commands. A non-empty command blocks the replica's thread.
 #[derive(Default)]
 struct Counter(u64);
 
@@ -70,7 +69,7 @@ fn each_command_applies_once_however_its_caller_waits_for_a_stream() {
 
 #[test]
 fn each_command_applies_once_however_its_caller_waits_for_a_socket() {
-    // With one thread, the connection moves to the replica's.
+    // With one thread, the replica's serves the connection.
     for (client_threads, secret) in [1, 2].into_iter().zip(SECRETS) {
         call_in_every_way(None, client_threads, secret);
     }

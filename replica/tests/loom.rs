@@ -15,6 +15,8 @@ mod commands;
 mod completion;
 #[path = "../src/threads/handover.rs"]
 mod handover;
+#[path = "../src/client/mailbox.rs"]
+mod mailbox;
 #[path = "../src/threads/parking.rs"]
 mod parking;
 
@@ -53,6 +55,7 @@ use completion::{Completer, Ticket};
 use handover::{Handover, State};
 use loom::sync::{Arc, Condvar, Mutex, atomic};
 use loom::thread;
+use mailbox::Mailbox;
 use parking::Parking;
 use quorate_consensus::Slot;
 use std::collections::VecDeque;
@@ -131,6 +134,110 @@ fn a_replica_never_blocks_with_a_request_in_its_queue() {
                 replica.park(is_queued);
             }
         }
+    });
+}
+
+/// An event loop of a client port.
+#[derive(Default)]
+struct Loop {
+    changes: Mailbox<u8>,
+    thread: Parked,
+}
+
+impl Loop {
+    fn post(&self, change: u8) {
+        if self.changes.post(change) {
+            self.thread.wake();
+        }
+    }
+
+    /// Waits for changes, or for an interruption.
+    fn take(&self) -> Vec<u8> {
+        self.thread.park(|| !self.changes.is_empty());
+        let mut changes = Vec::new();
+        if !self.changes.is_empty() {
+            self.changes.take(&mut changes);
+        }
+        changes
+    }
+}
+
+#[test]
+fn a_loop_gets_the_letters_of_all_threads() {
+    check_bounded(3, || {
+        let event_loop = Arc::new(Loop::default());
+        for letter in [1, 2] {
+            let event_loop = Arc::clone(&event_loop);
+            thread::spawn(move || event_loop.post(letter));
+        }
+
+        let mut letters = Vec::new();
+        while letters.len() < 2 {
+            letters.extend(event_loop.take());
+        }
+        letters.sort_unstable();
+        assert_eq!(letters, [1, 2]);
+    });
+}
+
+/// An outcome passes through two mailboxes, and each only wakes its receiver for its first letter.
+#[test]
+fn a_connection_gets_all_its_outcomes() {
+    check_bounded(3, || {
+        let (event_loop, connection) = (Arc::new(Loop::default()), Arc::new(Mailbox::default()));
+        thread::spawn({
+            let (event_loop, connection) = (Arc::clone(&event_loop), Arc::clone(&connection));
+            move || {
+                for outcome in [1, 2] {
+                    if connection.post(outcome) {
+                        event_loop.post(0);
+                    }
+                }
+            }
+        });
+
+        let mut outcomes = Vec::new();
+        while outcomes.len() < 2 {
+            let mut more = Vec::new();
+            if !event_loop.take().is_empty() && !connection.is_empty() {
+                connection.take(&mut more);
+            }
+            outcomes.extend(more);
+        }
+        assert_eq!(outcomes, [1, 2]);
+    });
+}
+
+/// The steps of `quorate/src/sockets/event_loop.rs`, when a slow command has ended.
+#[test]
+fn no_letter_is_lost_when_the_replica_takes_a_loop_back() {
+    check_bounded(2, || {
+        let event_loop = Arc::new(Loop::default());
+        let (scheduler, is_on_own_thread) =
+            (Arc::new(Mutex::new(0)), Arc::new(AtomicBool::new(true)));
+        thread::spawn({
+            let (event_loop, scheduler) = (Arc::clone(&event_loop), Arc::clone(&scheduler));
+            let is_on_own_thread = Arc::clone(&is_on_own_thread);
+            move || {
+                let mut served = scheduler.lock().unwrap();
+                while is_on_own_thread.load(Ordering::Acquire) {
+                    *served += event_loop.take().len();
+                }
+            }
+        });
+        thread::spawn({
+            let event_loop = Arc::clone(&event_loop);
+            move || event_loop.post(1)
+        });
+
+        event_loop.thread.parking.end();
+        is_on_own_thread.store(false, Ordering::Release);
+        event_loop.thread.transport.wake();
+        let mut served = *scheduler.lock().unwrap();
+        while served == 0 {
+            served += event_loop.take().len();
+        }
+        assert_eq!(served, 1);
     });
 }
 

@@ -1,4 +1,4 @@
-//! Tests connections that move to the replica's thread and back.
+//! Tests connections on the replica's thread, and on client threads.
 
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::{Cluster, PATIENCE, quorate, wait};
@@ -6,15 +6,10 @@ use quorate::status::Stage;
 use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 
-/// A connection that has sent enough store commands to be on the replica's thread.
 fn connect(address: &str) -> BufReader<TcpStream> {
-    let mut stream = BufReader::new(TcpStream::connect(address).unwrap());
-    stream.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
-    for _ in 0..20 {
-        stream.get_mut().write_all(b"EXISTS key\r\n").unwrap();
-        read_reply(&mut stream).unwrap();
-    }
-    stream
+    let stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    BufReader::new(stream)
 }
 
 /// Waits until `command` no longer wakes the runtime of `process`.
@@ -39,7 +34,10 @@ fn runtime_wake_ups(process: u32) -> u64 {
         let count = text.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
         count.unwrap().trim().parse::<u64>().unwrap()
     };
-    texts.filter(|text| text.contains("quorate-client")).map(count).sum()
+    texts
+        .filter(|text| text.contains("quorate-clients") || text.contains("quorate-tasks"))
+        .map(count)
+        .sum()
 }
 
 #[test]
@@ -91,7 +89,7 @@ fn threads_leave_their_affinity_alone_without_a_dedicated_core() {
 
 #[test]
 #[ignore = "slow"]
-fn replies_stay_in_order_while_connections_move_between_threads() {
+fn replies_stay_in_order_on_any_thread() {
     for threads in [1, 3] {
         let name = format!("event-loop-order-{threads}");
         let mut cluster = Cluster::prepare(&name, "memory", |at| at.client.threads = threads);

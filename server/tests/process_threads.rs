@@ -64,7 +64,7 @@ fn several_client_threads_keep_all_socket_io_off_the_thread_of_the_replica() {
     let wake_ups = || -> u64 {
         let count =
             |path: &String| proc_field(&format!("{path}/status"), "voluntary_ctxt_switches");
-        threads(process, "quorate-client").iter().map(count).sum()
+        threads(process, "quorate-clients").iter().map(count).sum()
     };
     let before = wake_ups();
     for _ in 0..COMMANDS {
@@ -84,7 +84,7 @@ fn the_script_interpreter_and_the_other_threads_stay_off_the_dedicated_core() {
 
     let children = format!("/proc/{}/children", threads(process, "quorate-1")[0]);
     let mut tasks = vec![fs::read_to_string(children).unwrap()];
-    for name in ["client", "log", "purge", "launch", "1-stand"] {
+    for name in ["clients", "tasks", "log", "purge", "launch", "1-stand"] {
         tasks.push(threads(process, &format!("quorate-{name}")).remove(0));
     }
     let affinity = |path: &str| {

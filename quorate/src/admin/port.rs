@@ -4,8 +4,8 @@ use super::addresses::{AdminAddresses, Listed};
 use super::protocol::{self, Call, Envelope};
 use super::{Error, Reply, Request, execute};
 use crate::builder::resolve;
-use crate::remote::{IdleRuntime, PortThread, Socket};
-use crate::sockets::{Connection, Listener, MONITORING_CONNECTIONS_MAX, PendingLogins, Port};
+use crate::remote::{IdleRuntime, PortThread};
+use crate::sockets::{Entrance, Limits, Listener, MONITORING_CONNECTIONS_MAX, Port, Visitor};
 use crate::{Builder, Handle, HostPort, NodeId, Replica, Secret, StartError};
 use std::collections::BTreeMap;
 use std::io;
@@ -144,7 +144,7 @@ struct Shared {
     secret: Secret,
     addresses: AdminAddresses,
     /// A permit for each request in progress.
-    places: Arc<Semaphore>,
+    places: Semaphore,
     /// The number of connections that ended before their request.
     refused: AtomicUsize,
 }
@@ -186,7 +186,7 @@ impl Shared {
             for secret in self.secret.alternatives() {
                 let stream = TcpStream::connect(&address).await?;
                 stream.set_nodelay(true)?;
-                match protocol::send(Box::new(Socket(stream)), &secret, &envelope).await {
+                match protocol::send(Box::new(stream), &secret, &envelope).await {
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                         refusal = error
                     }
@@ -208,25 +208,17 @@ impl Shared {
 impl BoundPort {
     pub(crate) fn serve(self, replica: Handle) -> io::Result<AdminPort> {
         let Self { listener, runtime, secret, addresses, local } = self;
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let places = Semaphore::new(CONNECTIONS_MAX);
         let refused = AtomicUsize::new(0);
         let shared = Arc::new(Shared { replica, secret, addresses, places, refused });
         let serve_port = async move {
-            let pending_logins = PendingLogins::default();
-            let accept = async {
-                loop {
-                    let (connection, peer) = pending_logins.accept(&listener).await;
-                    if listener.closing().count() >= CONNECTIONS_MAX {
-                        let _ = listener.closing().evict_oldest();
-                    }
-                    let greeting = greet(connection, peer, Arc::clone(&shared));
-                    pending_logins.greet(CONNECTIONS_MAX, greeting).await;
-                }
+            let limits = Limits {
+                connections_max: 2 * CONNECTIONS_MAX,
+                pending_max: CONNECTIONS_MAX,
+                has_login_timeout: true,
             };
-            tokio::select! {
-                () = accept => {}
-                () = pending_logins.expire() => {}
-            }
+            let answer = |visitor| answer(visitor, Arc::clone(&shared));
+            Entrance::new(listener, limits).run(answer, |_, _| async {}).await;
         };
         Ok(AdminPort {
             address: local,
@@ -239,10 +231,8 @@ fn is_report(request: &Request) -> bool {
     matches!(request, Request::Status | Request::Health)
 }
 
-/// Receives a connection's request, and starts a task that answers it.
-async fn greet(mut connection: Connection, peer: SocketAddr, shared: Arc<Shared>) {
-    let login = connection.login_flag();
-    let stream = Box::new(Socket(connection));
+/// Receives a connection's request, and answers it.
+async fn answer(Visitor { stream, peer, place, .. }: Visitor, shared: Arc<Shared>) {
     let mut call = match Call::accept(stream, &shared.secret, &shared.replica).await {
         Ok(call) => call,
         Err(error) => {
@@ -253,9 +243,8 @@ async fn greet(mut connection: Connection, peer: SocketAddr, shared: Arc<Shared>
             return;
         }
     };
-    login.set(true);
 
-    let Ok(place) = Arc::clone(&shared.places).try_acquire_owned() else {
+    let Ok(_permit) = shared.places.try_acquire() else {
         // An operator must still see what is going on. These requests are brief, and count as
         // pending logins until they are answered.
         if !call.request.as_ref().is_ok_and(|it| is_report(&it.request)) {
@@ -270,9 +259,7 @@ async fn greet(mut connection: Connection, peer: SocketAddr, shared: Arc<Shared>
     {
         tracing::info!(%peer, ?request, "admin request");
     }
-    tokio::spawn(async move {
-        // An operator may disconnect at any time.
-        let _ = call.answer(|envelope| shared.perform(envelope)).await;
-        drop(place);
-    });
+    place.set_login(true);
+    // An operator may disconnect at any time.
+    let _ = call.answer(|envelope| shared.perform(envelope)).await;
 }

@@ -9,7 +9,7 @@
 //! | `/ready/cluster` | like `/ready`, but it must also be safe to stop one replica |
 
 use super::page;
-use crate::sockets::{Connection, Listener, MONITORING_CONNECTIONS_MAX, PendingLogins};
+use crate::sockets::{Duplex, Entrance, Limits, Listener, MONITORING_CONNECTIONS_MAX, Visitor};
 use crate::status::Verdict;
 use crate::{Failure, Handle};
 use parking_lot::Mutex;
@@ -63,19 +63,14 @@ impl Site {
 
 /// Answers requests until the runtime shuts down.
 pub(super) async fn serve(listener: Listener, site: Arc<Site>) {
-    let pending_logins = PendingLogins::default();
-    let accept = async {
-        loop {
-            let (stream, _) = pending_logins.accept(&listener).await;
-            let request = receive(stream, Arc::clone(&site));
-            pending_logins.greet(SILENT_MAX, request).await;
-        }
-    };
-    tokio::join!(accept, pending_logins.expire());
+    let limits =
+        Limits { connections_max: SILENT_MAX, pending_max: SILENT_MAX, has_login_timeout: true };
+    let receive = |visitor: Visitor| receive(visitor.stream, Arc::clone(&site));
+    Entrance::new(listener, limits).run(receive, |_, _| async {}).await;
 }
 
 /// Reads a request, and hands it to a separate task so that new connections can't evict it.
-async fn receive(mut stream: Connection, site: Arc<Site>) {
+async fn receive(mut stream: Box<dyn Duplex>, site: Arc<Site>) {
     let mut request = Vec::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
         let read = stream.read_buf(&mut request).await;
@@ -107,7 +102,12 @@ async fn receive(mut stream: Connection, site: Arc<Site>) {
     });
 }
 
-async fn answer(mut stream: Connection, method: &str, path: &str, site: &Site) -> io::Result<()> {
+async fn answer(
+    mut stream: Box<dyn Duplex>,
+    method: &str,
+    path: &str,
+    site: &Site,
+) -> io::Result<()> {
     let (content_type, (status, text)) = match (method, page::file(path)) {
         ("GET" | "HEAD", Some(file)) => (file.content_type, ("200 OK", file.text.to_owned())),
         ("GET" | "HEAD", None) => (PLAIN_TEXT, reply(path, site).await),

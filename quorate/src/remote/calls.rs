@@ -1,25 +1,31 @@
-//! [`Calls`], the replica's side of one client connection, without any I/O.
+//! [`Calls`], the replica's side of one client connection, without any I/O or clock.
 
+use super::input::{Input, PORT_REQUEST_BYTES_MAX};
+use super::output::{Backlog, CONNECTION_REPLY_BYTES_MAX, Output};
+use super::router::{RouteError, Router};
+use super::subscribers::Subscribers;
 use super::traffic::Traffic;
+use super::welcome::Announcer;
 use super::wire::{
-    ClientMessage, Cluster, FRAME_BYTES_MAX, Malformed, Outcome, ReplicaMessage, StreamOffer,
-    VERSIONS, WINDOW_BYTES, window_bytes,
+    ClientMessage, FRAME_BYTES_MAX, FRAME_OVERHEAD_BYTES, Malformed, Outcome, ReplicaMessage,
+    StreamOffer, VERSIONS, first_id, replies_header, shard_of,
 };
-use bytes::{Buf, Bytes, BytesMut};
-use parking_lot::Mutex;
-use quorate_consensus::Slot;
-use quorate_consensus::batch::{CONTROL_SESSION, OpenNamed, take_group, take_item};
+use bytes::buf::Limit;
+use bytes::{Bytes, BytesMut};
+use quorate_consensus::batch::{OpenNamed, take_item};
 use quorate_consensus::session::NAME_BYTES_MAX;
+use quorate_consensus::{ReplyPayload, Slot};
 use quorate_replica::{
-    Availability, EventSource, Failure, GroupOutcome, Handle, Pending, PendingWithSlot,
-    PortRequests, Reason,
+    Availability, Failure, GroupOutcome, Handle, Letter, PortClient, PortRequests, Reason,
+    RemoteGroup,
 };
-use std::collections::{BTreeMap, VecDeque};
-use std::pin::Pin;
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll, Wake, Waker, ready};
+use std::task::Waker;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// The maximum number of in-flight requests per connection, each of which may be a batch. At this
 /// limit, the replica stops reading from the socket until a request completes.
@@ -29,19 +35,12 @@ pub const FEEDS_MAX: usize = 4096;
 /// The maximum length of a topic that a client can subscribe to.
 pub const TOPIC_BYTES_MAX: usize = 1024;
 
-/// Limits on unsent reply bytes, per connection and for the whole port. Above them, large replies
-/// are replaced with [`Reason::Busy`]. Nothing is lost, because the client retries: a query runs
-/// again, and the session table keeps a command's reply until it is acknowledged (rule S7).
-const CONNECTION_REPLY_BYTES_MAX: usize = 16 << 20;
-const PORT_REPLY_BYTES_MAX: usize = 128 << 20;
-/// Replies up to this size are always sent, unless their own connection is at its limit.
-const SHORT_REPLY_BYTES: usize = 16 << 10;
-/// Events stay in the replica's store while this much is waiting for the socket.
-const EVENT_OUTPUT_BYTES: usize = 64 << 10;
-/// A larger buffer is freed once it is empty.
-const KEPT_BYTES_MAX: usize = 256 << 10;
-/// The most that a frame adds to the size of its contents.
-pub(super) const FRAME_OVERHEAD_BYTES: usize = 64;
+/// The interval of [`Calls::on_tick`], well below the default `ClientOptions::response_timeout`.
+pub const TICK: Duration = Duration::from_millis(200);
+/// How long the client may take none of our bytes, and how long it has for a large request.
+const TRANSFER_TICKS_MAX: u32 = 150;
+/// How long it may take for a long event, while other subscribers wait for that memory.
+const EVENT_TICKS_MAX: u32 = 10;
 
 const UNCLEAR_NAME: &str = "the client's certificate has no name that clearly identifies its \
                             owner. Issue one with a single common name, and no UID or serial \
@@ -57,103 +56,260 @@ pub(super) enum Principal {
     Unclear,
 }
 
+/// What a client's handshake has established.
+pub(super) struct Admission {
+    pub(super) principal: Principal,
+    pub(super) shard: Option<u16>,
+    /// The version of the protocol that both ends speak.
+    pub(super) version: u8,
+    /// What has arrived after the handshake.
+    pub(super) incoming: BytesMut,
+}
+
+/// What the connections of one port share.
+pub(super) struct PortShare {
+    pub(super) router: Box<dyn Router>,
+    pub(super) traffic: Arc<Traffic>,
+    streams: Option<StreamOffer>,
+    /// A permit for each byte of [`PORT_REQUEST_BYTES_MAX`].
+    request_bytes: Arc<Semaphore>,
+    backlog: Arc<Backlog>,
+}
+
+impl PortShare {
+    pub(super) fn new(router: impl Router, streams: Option<StreamOffer>) -> Arc<Self> {
+        let (router, (traffic, backlog)) = (Box::new(router), Default::default());
+        let request_bytes = Arc::new(Semaphore::new(PORT_REQUEST_BYTES_MAX));
+        Arc::new(Self { router, traffic, streams, request_bytes, backlog })
+    }
+}
+
+/// A replica that the client has sent requests to.
+struct Shard {
+    id: u16,
+    replica: Handle,
+    announcer: Announcer,
+}
+
 /// The requests of one client that a replica is working on, and the bytes to send back. Dropping it
 /// abandons them.
+///
+/// To drive it, put what arrives into [`Calls::space`] and call [`Calls::on_input`]. Send
+/// [`Calls::output`] after each [`Calls::poll`], which is due after any other call and whenever the
+/// waker was woken. While [`Calls::needs_ticks`], call [`Calls::on_tick`] once per [`TICK`].
 pub struct Calls {
-    handle: Handle,
+    port: Arc<PortShare>,
     principal: Principal,
-    traffic: Arc<Traffic>,
-    /// By message ID.
-    calls: BTreeMap<u64, (Call, Waker)>,
-    feeds: usize,
-    woken: Arc<Mutex<Woken>>,
-    /// The calls to poll now. Feeds stay here while there is no room for their events.
-    ready: VecDeque<u64>,
-    output: BytesMut,
+    version: u8,
+    is_sharded: bool,
+    /// Ordered by ID.
+    shards: Vec<Shard>,
+    client: PortClient,
+    waker: Waker,
+    letters: Vec<Letter>,
+    groups: usize,
+    /// The IDs of the queries in flight.
+    queries: VecDeque<u64>,
+    subscribers: Subscribers,
+    input: Input,
+    output: Output,
+    ticks: Ticks,
 }
 
-enum Call {
-    Group(Pending<(Slot, GroupOutcome)>),
-    Queries(PendingWithSlot),
-    Feed { source: Box<dyn EventSource>, sent_bytes: usize },
-}
-
-/// The calls that have made progress, so that the others need not be polled.
+/// For how many ticks something has been going on.
 #[derive(Default)]
-struct Woken {
-    ids: Vec<u64>,
-    connection: Option<Waker>,
-}
-
-struct CallWaker(u64, Arc<Mutex<Woken>>);
-
-impl Wake for CallWaker {
-    fn wake(self: Arc<Self>) {
-        let mut woken = self.1.lock();
-        woken.ids.push(self.0);
-        let connection = woken.connection.take();
-        drop(woken);
-        connection.into_iter().for_each(Waker::wake);
-    }
+struct Ticks {
+    stalled: u32,
+    in_the_way: u32,
+    receiving: u32,
+    /// How much of the large request had arrived at the last tick.
+    received_bytes: usize,
+    /// Whether some announcer is behind.
+    is_behind: bool,
 }
 
 impl std::fmt::Debug for Calls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Calls").field("in_flight", &self.calls.len()).finish_non_exhaustive()
+        f.debug_struct("Calls").field("groups", &self.groups).finish_non_exhaustive()
     }
 }
 
 impl Calls {
     /// Serves a client whose certificate has the name `principal`, outside any port.
     #[must_use]
-    pub fn new(handle: &Handle, principal: Option<String>) -> Self {
-        Self::on_port(
-            handle,
-            principal.map_or(Principal::Anonymous, Principal::Named),
-            Arc::default(),
-        )
+    pub fn new(replica: &Handle, principal: Option<String>) -> Self {
+        let principal = principal.map_or(Principal::Anonymous, Principal::Named);
+        let admission = Admission {
+            principal,
+            shard: None,
+            version: VERSIONS.newest,
+            incoming: <_>::default(),
+        };
+        let port = PortShare::new(replica.clone(), None);
+        let mut calls = Self::on_port(port, admission, Waker::noop().clone());
+        calls.output.clear();
+        calls
     }
 
-    pub(super) fn on_port(handle: &Handle, principal: Principal, traffic: Arc<Traffic>) -> Self {
-        Self {
-            // Fail fast if this replica is unavailable, so that the client can try another one.
-            handle: handle.for_relay(),
+    /// The output starts with a welcome, or with a refusal if the shard is not there.
+    pub(super) fn on_port(port: Arc<PortShare>, admission: Admission, waker: Waker) -> Self {
+        let Admission { principal, shard, version, incoming } = admission;
+        let mut calls = Self {
+            output: Output::new(Arc::clone(&port.backlog)),
+            port,
             principal,
-            traffic,
-            calls: BTreeMap::new(),
-            feeds: 0,
-            woken: Arc::default(),
-            ready: VecDeque::new(),
-            output: BytesMut::new(),
+            version,
+            is_sharded: shard.is_some(),
+            shards: Vec::new(),
+            client: PortClient::new(waker.clone()),
+            waker,
+            letters: Vec::new(),
+            groups: 0,
+            queries: VecDeque::new(),
+            subscribers: Subscribers::default(),
+            input: Input::new(incoming),
+            ticks: Ticks::default(),
+        };
+        if let Err(error) = calls.join(shard.unwrap_or(0)) {
+            calls.output.push(&ReplicaMessage::refusal(0, &error.to_string()));
+        }
+        calls
+    }
+
+    /// Whether the connection should close after its output.
+    pub(super) fn is_refused(&self) -> bool {
+        self.shards.is_empty()
+    }
+
+    /// The position of the shard that request `id` is for, or where it belongs.
+    #[inline]
+    fn find(&self, id: u64) -> Result<usize, usize> {
+        if self.is_sharded {
+            self.shards.binary_search_by_key(&shard_of(id), |it| it.id)
+        } else {
+            Ok(0)
         }
     }
 
-    /// Whether to read another request.
-    #[must_use]
-    pub fn has_room(&self) -> bool {
-        self.calls.len() - self.feeds < IN_FLIGHT_MAX
-            && self.output.len() < CONNECTION_REPLY_BYTES_MAX
+    /// The replica that has taken request `id`.
+    #[inline]
+    fn replica(&self, id: u64) -> &Handle {
+        &self.shards[self.find(id).expect("no shard is ever removed")].replica
+    }
+
+    /// Sends the welcome of shard `id`, and returns its position.
+    fn join(&mut self, id: u16) -> Result<usize, RouteError> {
+        // Fail fast if this replica is unavailable, so that the client can try another one.
+        let replica = self.port.router.route(self.is_sharded.then_some(id))?.for_relay();
+        let mut announcer = Announcer::new(&replica, self.client.waker(first_id(id)));
+        announcer.poll();
+        self.shards.retain(|shard| shard.id != id);
+        let index = self.shards.partition_point(|shard| shard.id < id);
+        self.shards.insert(index, Shard { id, replica, announcer });
+        self.welcome(index);
+        Ok(index)
+    }
+
+    fn welcome(&mut self, index: usize) {
+        let Shard { id, replica, announcer } = &mut self.shards[index];
+        let mut welcome = ReplicaMessage::welcome(replica, self.port.streams.clone());
+        if let ReplicaMessage::Welcome { version, shard, cluster, .. } = &mut welcome {
+            (*version, *shard) = (self.version, *id);
+            announcer.on_sent(cluster.configuration);
+        }
+        self.output.push(&welcome);
+    }
+
+    /// Whether to take another request.
+    #[inline]
+    fn has_room(&self) -> bool {
+        self.groups + self.queries.len() < IN_FLIGHT_MAX
+            && self.output.reply_bytes() < CONNECTION_REPLY_BYTES_MAX
     }
 
     /// Whether no request is in flight.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.calls.is_empty()
+        self.groups + self.queries.len() + self.subscribers.len() == 0
     }
 
-    pub(super) fn has_queries(&self) -> bool {
-        self.calls.values().any(|it| matches!(it.0, Call::Queries(_)))
+    /// Where the next bytes from the client go, or `None` if they have to stay in the socket. This
+    /// must follow [`Calls::on_input`].
+    #[inline]
+    pub fn space(&mut self) -> Option<Limit<&mut BytesMut>> {
+        // A large request that was read first would wait without counting towards any limit.
+        self.has_room().then(|| self.input.space(&self.port.request_bytes, &self.waker))?
     }
 
-    /// Submits a request to the replica.
+    /// Submits the complete requests, as far as there is room for them. Returns whether it has
+    /// taken any.
     ///
     /// # Errors
-    /// Fails if no correct client sends this message. The caller must then close the connection.
-    pub fn submit(&mut self, message: ClientMessage) -> Result<(), Malformed> {
-        let (id, call) = match message {
+    /// Fails if no correct client sends them. The caller must then close the connection.
+    #[inline]
+    pub fn on_input(&mut self) -> Result<bool, Malformed> {
+        if self.input.is_empty() { Ok(false) } else { self.take_requests() }
+    }
+
+    fn take_requests(&mut self) -> Result<bool, Malformed> {
+        let (mut current, mut commands, mut result) = (None, 0, Ok(false));
+        while result.is_ok() && !self.input.is_empty() && self.has_room() {
+            let message = match self.input.next() {
+                Ok(Some(message)) => message,
+                Ok(None) => break,
+                Err(malformed) => {
+                    result = Err(malformed);
+                    break;
+                }
+            };
+            (result, self.ticks.receiving) = (Ok(true), 0);
+            if let Some(index) = self.select(message.id(), &mut current) {
+                result =
+                    self.take_request(index, message).map(|count| commands += count).and(result);
+            }
+        }
+        current.inspect(|index| self.client.submit(&self.shards[*index].replica));
+        self.port.traffic.commands.fetch_add(commands, Relaxed);
+        result
+    }
+
+    /// Makes the shard of request `id` the `current` one, or refuses the request.
+    #[inline]
+    fn select(&mut self, id: u64, current: &mut Option<usize>) -> Option<usize> {
+        // A host may have closed the shard, and opened it again.
+        let is_open = |index: &usize| !self.is_sharded || !self.shards[*index].replica.is_stopped();
+        let found = self.find(id).ok().filter(is_open);
+        if let Some(last) = current.take_if(|last| Some(*last) != found) {
+            self.client.submit(&self.shards[last].replica);
+        }
+        *current = found.or_else(|| {
+            let joined = self.join(shard_of(id));
+            joined
+                .map_err(|error| self.output.push(&ReplicaMessage::refusal(id, &error.to_string())))
+                .ok()
+        });
+        *current
+    }
+
+    /// Returns the number of commands or queries in `message`.
+    #[inline]
+    fn take_request(&mut self, index: usize, message: ClientMessage) -> Result<u64, Malformed> {
+        let replica = &self.shards[index].replica;
+        match message {
             ClientMessage::Group { id, group } => {
-                self.traffic.commands.fetch_add(check_group(&group)?.into(), Relaxed);
-                (id, Call::Group(self.handle.propose_group(group)))
+                // The client must not choose its own principal.
+                let group =
+                    RemoteGroup::parse(group).filter(|it| !it.opens_named()).ok_or(Malformed)?;
+                let count = group.count();
+                self.client.propose_group(replica, id, group);
+                self.groups += 1;
+                return Ok(count.into());
+            }
+            ClientMessage::Queries { id, consistency, timeout_ms, count, items } => {
+                let timeout = Duration::from_millis(timeout_ms.into());
+                self.client.query(replica, id, (count, items), consistency, timeout);
+                self.queries.push_back(id);
+                return Ok(count.into());
             }
             ClientMessage::Open { id, session, ttl_ms, after, name }
                 if name.len() <= NAME_BYTES_MAX =>
@@ -164,203 +320,210 @@ impl Calls {
                     Principal::Unclear => {
                         let reason = Reason::InvalidSession(UNCLEAR_NAME.into());
                         self.answer(id, Err(Failure::Rejected(reason)));
-                        return Ok(());
+                        return Ok(0);
                     }
                 };
                 let open = OpenNamed { session, ttl_ms, after, name: &name, principal };
-                (id, Call::Group(self.handle.propose_group(open.to_group())))
-            }
-            ClientMessage::Queries { id, consistency, timeout_ms, count, items } => {
-                self.traffic.commands.fetch_add(count.into(), Relaxed);
-                let handle = self.handle.with_timeout(Duration::from_millis(timeout_ms.into()));
-                (id, Call::Queries(handle.query_separately(count, items, consistency).with_slot()))
+                let group = RemoteGroup::parse(open.to_group()).ok_or(Malformed)?;
+                self.client.propose_group(replica, id, group);
+                self.groups += 1;
             }
             ClientMessage::Subscribe { id, after, topic }
-                if topic.len() <= TOPIC_BYTES_MAX && self.feeds < FEEDS_MAX =>
+                if topic.len() <= TOPIC_BYTES_MAX && self.subscribers.len() < FEEDS_MAX =>
             {
-                (id, Call::Feed { source: self.handle.event_source(&topic, after), sent_bytes: 0 })
+                self.subscribers.add(id, (replica.clone(), topic, after), self.client.waker(id));
             }
-            ClientMessage::Ping { id } => {
-                let outcome = match self.handle.availability() {
-                    Availability::Unavailable => Err(Failure::Rejected(Reason::Unavailable)),
-                    _ => self.nothing(),
-                };
-                self.answer(id, outcome);
-                return Ok(());
-            }
+            ClientMessage::Ping { id } => match replica.availability() {
+                Availability::Unavailable => {
+                    self.end(id, Err(Failure::Rejected(Reason::Unavailable)))
+                }
+                _ => self.end(id, Ok(())),
+            },
             ClientMessage::Cancel { id } => {
-                self.remove(id);
-                return Ok(());
+                self.subscribers.remove(id);
+                if self.take_query(id) {
+                    self.client.cancel(id);
+                }
             }
             _ => return Err(Malformed),
-        };
+        }
+        Ok(0)
+    }
 
-        self.remove(id);
-        self.feeds += usize::from(matches!(call, Call::Feed { .. }));
-        let waker = Waker::from(Arc::new(CallWaker(id, Arc::clone(&self.woken))));
-        self.calls.insert(id, (call, waker));
-        self.ready.push_back(id);
-        Ok(())
+    fn take_query(&mut self, id: u64) -> bool {
+        let index = self.queries.iter().position(|other| *other == id);
+        index.and_then(|index| self.queries.remove(index)).is_some()
     }
 
     /// Ends the queries and the subscriptions, because the client has gone. Commands go on: a
     /// client's last group closes its session, and it disconnects without waiting for the reply.
     pub fn cancel_reads(&mut self) {
-        self.calls.retain(|_, (call, _)| matches!(call, Call::Group(_)));
-        self.feeds = 0;
+        self.queries.drain(..).for_each(|id| self.client.cancel(id));
+        (self.subscribers, self.input) = Default::default();
     }
 
-    /// Adds the outcomes and the events that are ready to the output. Wakes `context` when there
-    /// are more. Call it again after each [`Calls::submit`] and [`Calls::consume`].
-    pub fn poll(&mut self, context: &Context<'_>) {
-        let mut woken = self.woken.lock();
-        self.ready.extend(woken.ids.drain(..));
-        if woken.connection.as_ref().is_none_or(|it| !it.will_wake(context.waker())) {
-            woken.connection = Some(context.waker().clone());
+    /// Adds the outcomes and the events that are ready to the output.
+    #[inline]
+    pub fn poll(&mut self) {
+        if self.client.has_letters() || self.subscribers.has_ready() {
+            self.collect();
         }
-        drop(woken);
+    }
 
-        // A feed goes to the back after each page, so that it cannot starve the others.
-        let mut blocked = 0;
-        while blocked < self.ready.len()
-            && let Some(id) = self.ready.pop_front()
-        {
-            let is_feed = matches!(self.calls.get(&id), Some((Call::Feed { .. }, _)));
-            if is_feed && self.output.len() >= EVENT_OUTPUT_BYTES {
-                self.ready.push_back(id);
-                blocked += 1;
-            } else if let Poll::Ready(outcome) = self.poll_call(id) {
-                self.remove(id);
+    fn collect(&mut self) {
+        let mut letters = std::mem::take(&mut self.letters);
+        self.client.take(&mut letters);
+        letters.drain(..).for_each(|letter| self.on_letter(letter));
+        self.letters = letters;
+        while let Some((id, end)) = self.subscribers.send(&mut self.output) {
+            self.end(id, end);
+        }
+    }
+
+    #[inline]
+    fn on_letter(&mut self, letter: Letter) {
+        match letter {
+            Letter::Applied(id, slot, replies) => {
+                self.groups -= 1;
+                self.reply(id, slot, replies);
+            }
+            Letter::Group(id, outcome) => {
+                self.groups -= 1;
                 self.answer(id, outcome);
             }
-        }
-    }
-
-    fn poll_call(&mut self, id: u64) -> Poll<Outcome> {
-        let Some((call, waker)) = self.calls.get_mut(&id) else { return Poll::Pending };
-        let context = &mut Context::from_waker(waker);
-        let (source, sent_bytes) = match call {
-            Call::Group(pending) => return Pin::new(pending).poll(context),
-            Call::Queries(pending) => {
-                let (replies, slot) = ready!(Pin::new(pending).poll(context))?;
-                return Poll::Ready(Ok((slot, GroupOutcome::Applied(replies))));
+            Letter::Queries(id, outcome) => {
+                self.take_query(id);
+                self.answer(id, outcome);
             }
-            Call::Feed { source, sent_bytes } => (source, sent_bytes),
-        };
-
-        let page = ready!(source.poll_page(context))?;
-        if page.bytes() + FRAME_OVERHEAD_BYTES > FRAME_BYTES_MAX {
-            return Poll::Ready(Err(Failure::Rejected(Reason::ReplyDropped)));
+            Letter::Woken(id) if id == first_id(shard_of(id)) => {
+                let Ok(index) = self.find(id) else { return };
+                let announcer = &mut self.shards[index].announcer;
+                let is_due = announcer.poll();
+                self.ticks.is_behind |= announcer.is_behind();
+                if is_due {
+                    self.welcome(index);
+                }
+            }
+            Letter::Woken(id) => self.subscribers.on_woken(id),
         }
-        *sent_bytes += window_bytes(&page);
-        let is_window_full = *sent_bytes >= WINDOW_BYTES;
-        self.send(&ReplicaMessage::Events { id, page });
-        if is_window_full {
-            return Poll::Ready(self.nothing());
-        }
-        self.ready.push_back(id);
-        Poll::Pending
     }
 
-    /// The bytes to send.
+    /// Whether [`Calls::poll`] or [`Calls::output`] has work, for which no waker is woken.
+    #[inline]
+    pub(super) fn has_news(&self) -> bool {
+        self.has_output() || self.subscribers.has_ready()
+    }
+
+    /// Whether there is anything to send.
+    #[inline]
     #[must_use]
-    pub fn output(&self) -> &[u8] {
-        &self.output
+    pub fn has_output(&self) -> bool {
+        !self.output.is_empty()
     }
 
-    /// The first `count` bytes of the output have been sent.
-    pub fn consume(&mut self, count: usize) {
-        self.traffic.reply_bytes.fetch_sub(count, Relaxed);
-        self.output.advance(count);
-        if self.output.is_empty() && self.output.try_reclaim(KEPT_BYTES_MAX + 1) {
-            self.output = BytesMut::new();
+    /// Passes the first bytes of the output to `write`, which returns how many it has taken.
+    ///
+    /// # Errors
+    /// Returns the error from `write`.
+    #[inline]
+    pub fn output<E>(
+        &mut self,
+        write: impl FnOnce(&[IoSlice<'_>]) -> Result<usize, E>,
+    ) -> Result<(), E> {
+        const SLICES_MAX: usize = 32;
+        let written = match self.output.contiguous() {
+            Some(bytes) => write(&[IoSlice::new(bytes)]),
+            None => write(&Vec::from_iter(self.output.slices().take(SLICES_MAX))),
+        };
+        let sent = written.map(|count| {
+            self.output.advance(count);
+            self.ticks.stalled = 0;
+        });
+        self.output.charge();
+        sent
+    }
+
+    /// Forgets the output, because the client cannot receive it.
+    pub fn discard_output(&mut self) {
+        self.output.clear();
+    }
+
+    /// Whether anything depends on the time.
+    #[inline]
+    #[must_use]
+    pub fn needs_ticks(&self) -> bool {
+        !self.queries.is_empty()
+            || self.has_output()
+            || self.input.large_bytes().is_some()
+            || self.ticks.is_behind
+            || self.subscribers.has_postponed()
+    }
+
+    /// Runs the timers. `is_blocked` says whether the connection has bytes that it cannot send.
+    ///
+    /// # Errors
+    /// Fails if the client is too slow. The caller must then close the connection.
+    pub fn on_tick(&mut self, is_blocked: bool) -> io::Result<()> {
+        let count = |ticks: &mut u32, goes_on: bool| *ticks = if goes_on { *ticks + 1 } else { 0 };
+        let (ticks, large_bytes) = (&mut self.ticks, self.input.large_bytes());
+        count(&mut ticks.stalled, is_blocked);
+        count(&mut ticks.in_the_way, self.output.is_in_the_way());
+        count(&mut ticks.receiving, large_bytes.is_some());
+        if ticks.stalled.max(ticks.receiving) > TRANSFER_TICKS_MAX
+            || ticks.in_the_way > EVENT_TICKS_MAX
+        {
+            return Err(io::ErrorKind::TimedOut.into());
         }
+        self.subscribers.retry_postponed();
+
+        // Without a heartbeat, the client would time out and send everything to the next replica.
+        // It only knows that its socket took the request, and a long query would stall that one too.
+        let before = std::mem::replace(&mut ticks.received_bytes, large_bytes.unwrap_or(0));
+        let is_receiving = large_bytes.is_some_and(|bytes| bytes != before);
+        let is_querying = !self.queries.is_empty();
+        let is_behind = std::mem::take(&mut ticks.is_behind);
+        for index in 0..self.shards.len() {
+            let Shard { replica, announcer, .. } = &mut self.shards[index];
+            let is_working = is_receiving || is_querying && replica.is_querying();
+            if is_behind && announcer.is_behind() || is_working && self.output.is_empty() {
+                self.ticks.is_behind |= announcer.try_again();
+                self.welcome(index);
+            }
+        }
+        Ok(())
     }
 
-    pub(super) fn send(&mut self, message: &ReplicaMessage) {
-        let before = self.output.len();
-        message.encode(&mut self.output);
-        self.traffic.reply_bytes.fetch_add(self.output.len() - before, Relaxed);
-    }
-
-    fn remove(&mut self, id: u64) {
-        self.feeds -= usize::from(matches!(self.calls.remove(&id), Some((Call::Feed { .. }, _))));
-    }
-
-    /// The outcome of a request that has no replies.
-    fn nothing(&self) -> Outcome {
-        Ok((self.handle.applied_slot(), GroupOutcome::Applied(Bytes::new())))
+    /// Answers a request that has no replies.
+    fn end(&mut self, id: u64, result: Result<(), Failure>) {
+        let slot = self.replica(id).applied_slot();
+        self.answer(id, result.map(|()| (slot, GroupOutcome::Applied(Bytes::new()))));
     }
 
     fn answer(&mut self, id: u64, outcome: Outcome) {
-        let outcome = self.limit(outcome);
-        if outcome.is_err() {
-            self.traffic.errors.fetch_add(1, Relaxed);
+        match outcome {
+            Ok((slot, GroupOutcome::Applied(items))) => return self.reply(id, slot, items.into()),
+            Ok(_) => {}
+            Err(_) => drop(self.port.traffic.errors.fetch_add(1, Relaxed)),
         }
-        let (leader, stamp_ms) = (self.handle.leader(), self.handle.stamp_ms());
-        self.send(&ReplicaMessage::Outcome { id, leader, stamp_ms, outcome });
+        let (leader, stamp_ms) = (self.replica(id).leader(), self.replica(id).stamp_ms());
+        self.output.push(&ReplicaMessage::Outcome { id, leader, stamp_ms, outcome });
     }
 
-    /// Returns `outcome` if it fits within the limits, or else what to send instead.
-    fn limit(&self, outcome: Outcome) -> Outcome {
-        let Ok((slot, GroupOutcome::Applied(items))) = &outcome else { return outcome };
+    /// Sends replies if they fit within the limits. Nothing is lost with [`Reason::Busy`], because
+    /// the client retries: a query runs again, and the session table keeps a command's reply until
+    /// it is acknowledged (rule S7).
+    #[inline]
+    fn reply(&mut self, id: u64, slot: Slot, items: ReplyPayload) {
         if items.len() + FRAME_OVERHEAD_BYTES > FRAME_BYTES_MAX {
             let mut rest = &items[..];
             let count = std::iter::from_fn(|| take_item(&mut rest)).count() as u32;
-            return Ok((*slot, GroupOutcome::Forgotten { count }));
+            return self.answer(id, Ok((slot, GroupOutcome::Forgotten { count })));
         }
-
-        let own = self.output.len();
-        let is_port_full = self.traffic.reply_bytes.load(Relaxed) >= PORT_REPLY_BYTES_MAX;
-        let is_full = own >= CONNECTION_REPLY_BYTES_MAX
-            || is_port_full && own + items.len() > SHORT_REPLY_BYTES;
-        if is_full && !items.is_empty() { Err(Failure::Unknown(Reason::Busy)) } else { outcome }
-    }
-}
-
-impl Drop for Calls {
-    fn drop(&mut self) {
-        self.traffic.reply_bytes.fetch_sub(self.output.len(), Relaxed);
-    }
-}
-
-/// Returns the number of commands in `group`. Fails if it opens a named session, because the client
-/// would then have chosen its own principal.
-fn check_group(mut group: &[u8]) -> Result<u32, Malformed> {
-    let mut group = take_group(&mut group).ok_or(Malformed)?;
-    let is_control = group.header.session == CONTROL_SESSION;
-    let is_forged =
-        is_control && take_item(&mut group.commands).and_then(OpenNamed::decode).is_some();
-    if is_forged { Err(Malformed) } else { Ok(group.header.count) }
-}
-
-impl ReplicaMessage {
-    /// Builds the welcome message that completes the handshake. The replica sends it again when the
-    /// members or the command size limit change, and as a heartbeat during a long query.
-    #[must_use]
-    pub fn welcome(handle: &Handle, streams: Option<StreamOffer>) -> Self {
-        let status = handle.status();
-        let mut cluster = Cluster { id: status.cluster.unwrap_or(0), ..Cluster::default() };
-        if let Some(configuration) = &status.configuration {
-            cluster.configuration = configuration.id;
-            for member in configuration.members() {
-                let found = status.client_addresses().find(|(node, _)| *node == member.node);
-                // Applications may store anything else in a member's data.
-                let address = found.map(|(_, data)| data.clone());
-                let address = address.filter(|data| data.parse::<crate::HostPort>().is_ok());
-                cluster.members.push((member.node, address.unwrap_or_default()));
-            }
+        if !items.is_empty() && !self.output.has_room_for_replies(items.len()) {
+            return self.answer(id, Err(Failure::Unknown(Reason::Busy)));
         }
-        Self::Welcome {
-            version: VERSIONS.newest,
-            node: status.node,
-            cluster,
-            application: handle.application(),
-            leader: handle.leader(),
-            command_bytes_max: handle.command_bytes_max() as u32,
-            election_timeout_us: u32::try_from(handle.election_timeout().0 / 1_000)
-                .unwrap_or(u32::MAX),
-            streams,
-        }
+        let replica = self.replica(id);
+        let header = replies_header(id, (replica.leader(), replica.stamp_ms()), slot, items.len());
+        self.output.push_replies(&header, items);
     }
 }

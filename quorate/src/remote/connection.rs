@@ -1,287 +1,121 @@
-//! Serves one client's connection after its handshake, as a single task.
+//! Passes bytes between a client's stream and its [`Calls`].
 
-use super::calls::{Calls, FRAME_OVERHEAD_BYTES};
-use super::handshake::Greeting;
-use super::moving::Mover;
-use super::traffic::Traffic;
-use super::wire::{ClientMessage, ReplicaMessage, StreamOffer, take_client_message};
-use bytes::BytesMut;
-use parking_lot::Mutex;
-use quorate_replica::{Handle, Notification, PortRequests, Subscription};
+use super::calls::{Admission, Calls, PortShare, TICK};
+use crate::sockets::Duplex;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
-use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
+use std::task::{Context, Poll};
+use tokio::io::AsyncReadExt;
+use tokio::time::{Sleep, sleep};
 
-/// Limit on the total size of the large requests that a port is receiving. Further ones wait in
-/// their sockets.
-const PORT_REQUEST_BYTES_MAX: usize = 64 << 20;
-/// The read buffer size. Requests up to this size don't count towards the limit above.
-const READ_BYTES: usize = 16 << 10;
-
-/// Timeout for a socket that takes no bytes, and for receiving a large request.
-pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between heartbeats, well below the default `ClientOptions::response_timeout`.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Twice the interval at which a replica publishes its status.
-const STATUS_DELAY: Duration = Duration::from_millis(100);
-
-/// What the connections of one port share.
-pub(super) struct PortShare {
-    streams: Option<StreamOffer>,
-    /// A permit for each byte of [`PORT_REQUEST_BYTES_MAX`].
-    request_bytes: Semaphore,
-    pub(super) traffic: Arc<Traffic>,
+struct Connection {
+    calls: Calls,
+    /// `None` once it has failed.
+    stream: Option<Box<dyn Duplex>>,
+    /// Whether the client may still send requests.
+    is_reading: bool,
+    /// Whether the stream may hold bytes back, as TLS does.
+    must_flush: bool,
+    tick: Option<Pin<Box<Sleep>>>,
 }
 
-impl PortShare {
-    pub(super) fn new(streams: Option<StreamOffer>) -> Self {
-        let request_bytes = Semaphore::new(PORT_REQUEST_BYTES_MAX);
-        Self { streams, request_bytes, traffic: Arc::default() }
-    }
+/// Serves a client until it has left and its commands have ended. One task must do all the polling.
+pub(super) async fn serve(stream: Box<dyn Duplex>, admission: Admission, port: Arc<PortShare>) {
+    let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+    let calls = Calls::on_port(port, admission, waker);
+    let is_reading = !calls.is_refused();
+    let mut connection =
+        Connection { calls, stream: Some(stream), is_reading, must_flush: false, tick: None };
+    poll_fn(|context| connection.poll(context)).await;
 }
 
-/// The parts of the task share this. The lock is never contended, and only makes the task `Send`.
-struct Connection<'a> {
-    port: &'a PortShare,
-    mover: Option<&'a Mover>,
-    handle: Handle,
-    /// The version of the protocol that both ends speak.
-    version: u8,
-    calls: Mutex<Calls>,
-    on_room: Notify,
-    on_query: Notify,
-}
-
-/// Serves requests for `handle`'s replica until the connection closes.
-pub(super) async fn serve(
-    greeting: Greeting<'_>,
-    handle: Handle,
-    port: &PortShare,
-    mover: Option<&Mover>,
-) -> io::Result<()> {
-    let Greeting { channel, incoming, version, principal, .. } = greeting;
-    let (reader, mut writer) = tokio::io::split(channel.into_stream());
-    let notifications = handle.subscribe();
-    let calls = Mutex::new(Calls::on_port(&handle, principal, Arc::clone(&port.traffic)));
-    let (on_room, on_query) = Default::default();
-    let connection = Connection { port, mover, handle, version, calls, on_room, on_query };
-    let configuration = connection.welcome();
-
-    // The writer is polled last, and so sends whatever the others have just added.
-    let end = tokio::select! {
-        biased;
-        end = connection.read(reader, incoming) => end,
-        () = connection.announce_changes(notifications, configuration) => Ok(()),
-        () = connection.show_progress() => Ok(()),
-        end = connection.write(&mut writer, |_| false) => end,
-    };
-
-    // A client that has stopped sending still gets the replies to its commands. If it has gone, the
-    // commands still run.
-    connection.calls.lock().cancel_reads();
-    if end.is_err() || connection.write(&mut writer, Calls::is_empty).await.is_err() {
-        drop(writer);
-        connection.write(&mut tokio::io::sink(), Calls::is_empty).await?;
-    }
-    end
-}
-
-impl Connection<'_> {
-    /// Sends a welcome, and returns the ID of the configuration in it.
-    fn welcome(&self) -> u64 {
-        let mut welcome = ReplicaMessage::welcome(&self.handle, self.port.streams.clone());
-        if let ReplicaMessage::Welcome { version, .. } = &mut welcome {
-            *version = self.version;
+impl Connection {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.transfer(context).is_err() {
+            (self.stream, self.is_reading, self.must_flush) = (None, false, false);
+            self.calls.cancel_reads();
         }
-        self.calls.lock().send(&welcome);
-        if let ReplicaMessage::Welcome { cluster, .. } = welcome {
-            cluster.configuration
-        } else {
-            0
+        // A client that has stopped sending still gets the replies to its commands. If it has gone,
+        // the commands still run.
+        if self.stream.is_none() {
+            self.calls.poll();
+            self.calls.discard_output();
         }
+        let is_done = !self.is_reading && self.calls.is_empty() && !self.is_blocked();
+        if is_done { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Keeps the client from timing out, unless it is about to receive something anyway.
-    fn send_heartbeat(&self) {
-        if self.calls.lock().output().is_empty() {
-            self.welcome();
-        }
+    fn is_blocked(&self) -> bool {
+        self.must_flush || self.calls.has_output()
     }
 
-    /// Notifies the client whenever the members or the command size limit change. Never returns.
-    async fn announce_changes(&self, mut notifications: Subscription, mut announced: u64) {
-        // We read the members from the status, which is updated slightly after a `Configured`
-        // notification. Waiting for that must not hold up the other notifications.
-        let mut due: Option<Instant> = None;
+    /// Does all that is possible without waiting.
+    fn transfer(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if self.stream.is_none() {
+            return Ok(());
+        }
         loop {
-            let delay = async move { sleep_until(due.expect("the branch is enabled")).await };
-            tokio::select! {
-                () = delay, if due.is_some() => due = None,
-                notification = notifications.recv() => match notification {
-                    Some(Notification::Configured { id, .. }) if id > announced => {
-                        due = Some(Instant::now() + STATUS_DELAY);
-                        continue;
-                    }
-                    Some(
-                        Notification::ClientAddresses
-                        | Notification::CommandBytesMax(_)
-                        | Notification::Missed(_),
-                    ) => {}
-                    Some(_) => continue,
-                    None => break,
-                },
+            if self.tick.take_if(|tick| tick.is_elapsed()).is_some() {
+                self.calls.on_tick(self.is_blocked())?;
             }
-            announced = self.welcome();
-        }
-        std::future::pending().await
-    }
-
-    /// Sends heartbeats while the state machine runs a long query. Otherwise the client would time
-    /// out and retry the query on the next replica, which would stall that replica's commands too.
-    /// Never returns.
-    async fn show_progress(&self) {
-        loop {
-            self.on_query.notified().await;
-            while self.calls.lock().has_queries() {
-                sleep(PROGRESS_INTERVAL).await;
-                if self.handle.is_querying() && self.calls.lock().has_queries() {
-                    self.send_heartbeat();
-                }
+            self.send(context)?;
+            if self.is_reading && self.receive(context)? && self.calls.has_news() {
+                continue;
             }
-        }
-    }
-
-    /// Reads and submits requests until the client closes its end.
-    async fn read(
-        &self,
-        mut reader: impl AsyncRead + Unpin,
-        mut incoming: BytesMut,
-    ) -> io::Result<()> {
-        loop {
-            // Wait before reading. A large request that was read first would wait for its turn
-            // without counting towards any limit.
-            while !self.calls.lock().has_room() {
-                self.on_room.notified().await;
-            }
-            let Some(request) = self.next_request(&mut reader, &mut incoming).await? else {
+            if self.tick.is_some() || !self.calls.needs_ticks() && !self.must_flush {
                 return Ok(());
-            };
-            if matches!(request, ClientMessage::Queries { .. }) {
-                self.on_query.notify_one();
             }
-            if matches!(request, ClientMessage::Queries { .. } | ClientMessage::Group { .. }) {
-                self.mover.into_iter().for_each(Mover::on_request);
-            }
-            self.calls.lock().submit(request)?;
-        }
-    }
-
-    /// Reads the next request, or returns `None` at the end of the stream.
-    async fn next_request(
-        &self,
-        reader: &mut (impl AsyncRead + Unpin),
-        incoming: &mut BytesMut,
-    ) -> io::Result<Option<ClientMessage>> {
-        // Accept frames up to the absolute limit, because the cluster's limit may have been lowered
-        // while this request was in flight. The client then gets a clean rejection, whereas closing
-        // the connection would leave the outcome unknown.
-        let bytes_max = quorate_replica::COMMAND_BYTES_LIMIT + FRAME_OVERHEAD_BYTES;
-        loop {
-            if let Some(request) = take_client_message(incoming, bytes_max)? {
-                return Ok(Some(request));
-            }
-            let length = incoming.first_chunk().map_or(0, |length| u32::from_le_bytes(*length));
-            if length as usize > READ_BYTES {
-                let _share = self.port.request_bytes.acquire_many(length).await;
-                let mut frame = BytesMut::with_capacity(4 + length as usize);
-                frame.extend_from_slice(incoming);
-                incoming.clear();
-                let rest = self.read_long(reader, &mut frame, 4 + length as usize);
-                timeout(TRANSFER_TIMEOUT, rest).await??;
-                return Ok(take_client_message(&mut frame, bytes_max)?);
-            }
-
-            incoming.reserve(READ_BYTES / 2);
-            if reader.read_buf(incoming).await? == 0 {
-                return Ok(None);
+            if self.tick.insert(Box::pin(sleep(TICK))).as_mut().poll(context).is_pending() {
+                return Ok(());
             }
         }
     }
 
-    /// Fills `frame` to `length`, and sends heartbeats as long as data keeps arriving. The client
-    /// only knows that its socket accepted the bytes, so without heartbeats it would time out and
-    /// resend everything to the next replica.
-    async fn read_long(
-        &self,
-        reader: &mut (impl AsyncRead + Unpin),
-        frame: &mut BytesMut,
-        length: usize,
-    ) -> io::Result<()> {
-        let mut rest = reader.take((length - frame.len()) as u64);
-        let mut shown_at = Instant::now();
-        while frame.len() < length {
-            if rest.read_buf(frame).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+    fn send(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        let Some(stream) = &mut self.stream else { return Ok(()) };
+        self.calls.poll();
+        while self.calls.has_output() {
+            self.must_flush = true;
+            let written = self.calls.output(|pieces| {
+                match Pin::new(&mut **stream).poll_write_vectored(context, pieces) {
+                    Poll::Pending => Err(None),
+                    Poll::Ready(Ok(0)) => Err(Some(io::ErrorKind::WriteZero.into())),
+                    Poll::Ready(written) => written.map_err(Some),
+                }
+            });
+            if let Err(error) = written {
+                return error.map_or(Ok(()), Err);
             }
-            if shown_at.elapsed() >= PROGRESS_INTERVAL {
-                self.send_heartbeat();
-                shown_at = Instant::now();
-            }
+            self.calls.poll();
+        }
+        if self.must_flush {
+            self.must_flush = Pin::new(&mut **stream).poll_flush(context)?.is_pending();
         }
         Ok(())
     }
 
-    /// Writes outcomes and events until all are sent and `is_done`, or a write fails or times out.
-    async fn write(
-        &self,
-        writer: &mut (impl AsyncWrite + Unpin),
-        is_done: impl Fn(&Calls) -> bool,
-    ) -> io::Result<()> {
-        // This is only set while the socket takes nothing.
-        let mut stall = pin!(None::<Sleep>);
-        poll_fn(|context| {
-            let mut calls = self.calls.lock();
-            let had_room = calls.has_room();
-            let sent = send(&mut calls, Pin::new(writer), context, || stall.set(None));
-            if !had_room && calls.has_room() {
-                self.on_room.notify_one();
+    /// Submits all that has arrived, as far as there is room. Returns whether there was anything.
+    fn receive(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
+        let Some(stream) = &mut self.stream else { return Ok(false) };
+        // Requests may have been waiting for room.
+        let mut has_received = self.calls.on_input()?;
+        while let Some(mut space) = self.calls.space() {
+            match pin!(stream.read_buf(&mut space)).poll(context) {
+                Poll::Pending => break,
+                Poll::Ready(Ok(1..)) => has_received |= self.calls.on_input()?,
+                // That error is a TLS client that has left without `close_notify`.
+                Poll::Ready(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                    return Err(error);
+                }
+                Poll::Ready(_) => {
+                    self.is_reading = false;
+                    self.calls.cancel_reads();
+                    break;
+                }
             }
-            if sent?.is_ready() {
-                stall.set(None);
-                return if is_done(&calls) { Poll::Ready(Ok(())) } else { Poll::Pending };
-            }
-            if stall.is_none() {
-                stall.set(Some(sleep(TRANSFER_TIMEOUT)));
-            }
-            ready!(stall.as_mut().as_pin_mut().expect("it was just set").poll(context));
-            Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
-        })
-        .await
-    }
-}
-
-/// Sends all that `calls` has for now.
-fn send(
-    calls: &mut Calls,
-    mut writer: Pin<&mut impl AsyncWrite>,
-    context: &mut Context<'_>,
-    mut on_progress: impl FnMut(),
-) -> Poll<io::Result<()>> {
-    loop {
-        calls.poll(context);
-        if calls.output().is_empty() {
-            return writer.poll_flush(context);
         }
-        match ready!(writer.as_mut().poll_write(context, calls.output()))? {
-            0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-            count => calls.consume(count),
-        }
-        on_progress();
+        Ok(has_received)
     }
 }

@@ -208,8 +208,8 @@ impl Driver {
     }
 
     /// Serves one connection until it closes. Also returns a faster one that replaces it.
-    async fn serve(&self, mut pipe: Pipe, upgrade: Upgrade) -> (Disconnect, Option<Pipe>) {
-        match &mut pipe.medium {
+    async fn serve(&self, pipe: Pipe, upgrade: Upgrade) -> (Disconnect, Option<Pipe>) {
+        match &pipe.medium {
             Medium::Socket(_) => {}
             #[cfg(feature = "rdma")]
             Medium::Stream(stream) => stream.set_waker(Arc::clone(&self.shared.bell).into()),

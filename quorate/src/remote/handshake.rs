@@ -15,23 +15,21 @@
 //! proof on to a running replica. The client sends its proof first, so an unauthenticated
 //! connection never receives a MAC that it could use to guess the secret offline.
 
-use super::calls::Principal;
-use super::moving::Mover;
+use super::calls::{Admission, Principal};
 use super::options::ClientOptions;
 use super::pipe::{Encryption, Established};
 use super::wire::{
     ClientMessage, Malformed, ReplicaMessage, VERSIONS, take_client_message, take_replica_message,
 };
+use crate::sockets::Duplex;
 use bytes::{Bytes, BytesMut};
-use quorate_replica::{Failure, Reason};
 use quorate_transport_tcp::Secret;
 use quorate_transport_tcp::rustls::pki_types::ServerName;
 use quorate_transport_tcp::rustls::{ClientConfig, ServerConfig};
 use quorate_transport_tcp::throwaway::{self, channel_binding};
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -39,11 +37,6 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 const GREETING_BYTES_MAX: usize = 1024;
 /// How much of a TLS connection we read at once. rustls would make a system call for every 4 KiB.
 const INPUT_BYTES: usize = 16 << 10;
-
-/// A connection with or without TLS.
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
 /// The authentication that a replica's client port requires.
 #[derive(Clone, Debug, Default)]
@@ -60,14 +53,6 @@ impl Guard {
         #[cfg(not(feature = "tls"))]
         false
     }
-}
-
-/// A connection that a replica has just accepted.
-pub(super) struct Accepted {
-    pub(super) stream: Box<dyn Duplex>,
-    pub(super) peer: SocketAddr,
-    /// Set if the connection can move to the replica's thread.
-    pub(super) mover: Option<Arc<Mover>>,
 }
 
 /// Returns the bytes that one end's MAC covers.
@@ -111,10 +96,12 @@ pub(crate) struct Greeting<'a> {
     pub(crate) channel: Channel<'a>,
     pub(crate) incoming: BytesMut,
     /// The shard that the client asked for.
-    pub(super) shard: Option<u16>,
+    shard: Option<u16>,
+    /// Whether this is a client's second connection, which only renews its sessions.
+    pub(super) is_for_renewals: bool,
     /// The version that the replica has chosen. A client learns it from the welcome instead.
-    pub(super) version: u8,
-    pub(super) principal: Principal,
+    version: u8,
+    principal: Principal,
     /// The channel binding of the TLS session, once there is one.
     binding: Option<[u8; 32]>,
     /// Everything that was sent and received so far.
@@ -128,6 +115,7 @@ impl<'a> Greeting<'a> {
             channel: Channel::Opaque(stream),
             incoming,
             shard,
+            is_for_renewals: false,
             version: 0,
             principal: Principal::Anonymous,
             binding: None,
@@ -193,7 +181,9 @@ impl<'a> Greeting<'a> {
         }
         let take = |incoming: &mut _| take_client_message(incoming, GREETING_BYTES_MAX);
 
-        let ClientMessage::Hello { versions, shard } = greeting.receive(take).await? else {
+        let ClientMessage::Hello { versions, shard, is_for_renewals } =
+            greeting.receive(take).await?
+        else {
             return Err(io::ErrorKind::InvalidData.into());
         };
         let Some(version) = VERSIONS.highest_common(versions) else {
@@ -204,7 +194,8 @@ impl<'a> Greeting<'a> {
             greeting.refuse(&text).await?;
             return Err(refused(&text));
         };
-        (greeting.shard, greeting.version) = (shard, version);
+        (greeting.shard, greeting.version, greeting.is_for_renewals) =
+            (shard, version, is_for_renewals);
         let Some(secret) = &guard.secret else { return Ok(greeting) };
         greeting.send(|out| ReplicaMessage::Challenge.encode(out)).await?;
         if greeting.binding.is_none() {
@@ -226,9 +217,13 @@ impl<'a> Greeting<'a> {
 
     /// Tells the client why it was refused.
     pub(super) async fn refuse(&mut self, text: &str) -> io::Result<()> {
-        let outcome = Err(Failure::Rejected(Reason::Remote(text.into())));
-        let refusal = ReplicaMessage::Outcome { id: 0, leader: None, stamp_ms: 0, outcome };
-        self.send(|out| refusal.encode(out)).await
+        self.send(|out| ReplicaMessage::refusal(0, text).encode(out)).await
+    }
+
+    /// Ends a replica's handshake.
+    pub(super) fn admit(self) -> (Box<dyn Duplex + 'a>, Admission) {
+        let Self { channel, incoming, shard, version, principal, .. } = self;
+        (channel.into_stream(), Admission { principal, shard, version, incoming })
     }
 
     /// Ends a client's handshake, and releases the stream that it has borrowed.
@@ -260,7 +255,8 @@ impl<'a> Greeting<'a> {
             greeting = greeting.connect_tls(config, name).await?;
         }
 
-        let hello = ClientMessage::Hello { versions: VERSIONS, shard: greeting.shard };
+        let (shard, is_for_renewals) = (options.shard, options.is_for_renewals);
+        let hello = ClientMessage::Hello { versions: VERSIONS, shard, is_for_renewals };
         greeting.send(|out| hello.encode(out)).await?;
         match (greeting.receive(take_replica_message).await?, &options.secret) {
             (ReplicaMessage::Challenge, Some(secret)) => {
@@ -333,7 +329,8 @@ mod tests {
     async fn greet_with(versions: WireVersions) -> Result<u8, String> {
         let (mut client, replica) = duplex(4096);
         let mut hello = BytesMut::new();
-        ClientMessage::Hello { versions, shard: Some(3) }.encode(&mut hello);
+        ClientMessage::Hello { versions, shard: Some(3), is_for_renewals: false }
+            .encode(&mut hello);
         hello.extend_from_slice(b"later");
         hello[0] += 5;
         client.write_all(&hello).await.unwrap();

@@ -8,7 +8,7 @@
 //! ```text
 //! Client, Session, Feed --> queue --> ClientState <--> link <=== pipe ===> connection <--> Calls
 //!                                      | route                                             |
-//!                                      | unnamed, named: a pipeline each                Handle
+//!                                      | unnamed, named: a pipeline each            PortClient
 //!                                      | queries, feeds
 //! ```
 //! [`state::ClientState`] and [`calls::Calls`] do no I/O, so the simulator runs both ends.
@@ -49,45 +49,46 @@ mod connection;
 mod driver;
 mod feeds;
 mod handshake;
+mod input;
 mod link;
 mod listener;
-mod moving;
 mod named;
 mod options;
+mod output;
 mod pipe;
 mod pipeline;
 mod port;
 mod queries;
 mod queue;
 mod route;
+mod router;
 mod session;
 mod shared_link;
-#[cfg(feature = "rdma")]
-mod shared_tasks;
-mod socket;
 mod state;
+mod subscribers;
 mod target;
 mod threads;
 mod traffic;
 mod unnamed;
 #[cfg(feature = "rdma")]
 mod upgrade;
+mod welcome;
 mod wire;
 
 /// Both ends of the protocol without any sockets, for use in the simulator.
 pub mod protocol {
-    pub use super::calls::Calls;
+    pub use super::calls::{Calls, TICK};
     pub use super::state::{ClientState, Disconnect};
     pub use super::wire::{ClientMessage, Malformed, ReplicaMessage, take_client_message};
 }
 
 pub use calls::{FEEDS_MAX, IN_FLIGHT_MAX, TOPIC_BYTES_MAX};
 pub use client::{Client, ConnectError};
-pub(crate) use handshake::{Duplex, Greeting, Guard};
-pub use listener::{CLIENTS_MAX, Listener, RouteError, Router};
+pub(crate) use handshake::{Greeting, Guard};
+pub use listener::{CLIENTS_MAX, Listener};
 pub use options::{ClientNetwork, ClientOptions, Prefer};
+pub use router::{RouteError, Router};
 pub use session::{Opening, Session};
-pub(crate) use socket::Socket;
 pub(crate) use threads::{IdleRuntime, PortThread};
 #[cfg(feature = "rdma")]
 pub(crate) use upgrade::StreamPort;

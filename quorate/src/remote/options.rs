@@ -92,6 +92,8 @@ pub struct ClientOptions {
     /// A TLS configuration of your own, which takes precedence over `tls_files`.
     #[cfg(feature = "tls")]
     pub tls: Option<std::sync::Arc<crate::tls::rustls::ClientConfig>>,
+    /// Set for the second connection of a client with named sessions.
+    pub(super) is_for_renewals: bool,
 }
 
 impl ClientOptions {
@@ -115,6 +117,7 @@ impl ClientOptions {
             tls_files: None,
             #[cfg(feature = "tls")]
             tls: None,
+            is_for_renewals: false,
         }
     }
 

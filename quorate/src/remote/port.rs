@@ -1,5 +1,6 @@
 //! The [`Builder`] methods that configure the client port.
 
+use super::listener::Threads;
 use super::{Guard, Listener, Router};
 use crate::builder::resolve;
 use crate::options::NodeOptions;
@@ -37,8 +38,8 @@ impl Builder {
     ///
     /// The default, 0, uses all available CPUs but one, with at least one thread and at most four.
     ///
-    /// With 1, or by default with fewer than four CPUs, busy connections move to the replica's
-    /// thread, which saves two thread switches per request.
+    /// With 1, or by default with fewer than four CPUs, the replica's thread serves the
+    /// connections, which saves two thread switches per request.
     #[must_use]
     pub fn client_threads(mut self, count: usize) -> Self {
         self.client_threads = count;
@@ -119,21 +120,19 @@ impl Builder {
     ) -> Result<Listener, StartError> {
         let resolved = resolve("clients", address)?;
         let guard = self.guard(resolved)?;
+        let spin = self.node_options()?.unstable.spin;
         #[cfg(feature = "rdma")]
         let streams = match &self.network {
             crate::builder::Network::Rdma(device, _) => {
-                let spin = self.node_options()?.unstable.spin;
                 let nics =
                     self.rdma_options()?.filter(|_| matches!(device, crate::builder::Device::Nic));
-                super::StreamPort::bind(&device.verbs()?, resolved.ip(), nics.as_ref(), spin)
+                super::StreamPort::bind(&device.verbs()?, resolved.ip(), nics.as_ref())
             }
             _ => None,
         };
         #[cfg(not(feature = "rdma"))]
         let streams = None::<super::listener::StreamPort>;
-        let mut threads = self.choose_client_threads()?;
-        // A replica has only one front end.
-        threads.uses_replica_thread &= may_be_front_end && streams.is_none();
+        let threads = Threads { sockets: self.choose_client_threads()?, may_be_front_end, spin };
         Listener::bind(resolved, streams, router, guard, threads)
             .map_err(|source| StartError::ClientPort { address: address.into(), source })
     }

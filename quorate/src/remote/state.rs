@@ -16,7 +16,7 @@ use super::queue::{Lane, Queue, Request};
 use super::route::Route;
 use super::unnamed::UnnamedSession;
 use super::wire::{
-    ClientMessage, Cluster, Outcome, ReplicaMessage, VERSIONS, take_replica_message,
+    ClientMessage, Cluster, Outcome, ReplicaMessage, VERSIONS, first_id, take_replica_message,
 };
 use bytes::BytesMut;
 use quorate_consensus::flow::RetryTimeout;
@@ -121,7 +121,7 @@ impl ClientState {
             named: NamedSessions::new(random),
             queries: Queries::new(),
             feeds: Feeds::default(),
-            last_id: 0,
+            last_id: first_id(options.shard.unwrap_or(0)),
             ping: None,
             is_connected: false,
             refusals: 0,

@@ -1,11 +1,12 @@
 //! How a client opens a connection.
 
-use super::connection::{self, PortShare};
-use super::handshake::{Duplex, Greeting, Guard};
+use super::calls::PortShare;
+use super::connection;
+use super::handshake::{Greeting, Guard};
 use super::options::ClientOptions;
 use super::pipe::{Medium, Pipe};
-use super::socket::Socket;
 use super::wire::ReplicaMessage;
+use crate::sockets::Duplex;
 use quorate_consensus::Nanos;
 use quorate_replica::Handle;
 use std::io;
@@ -55,8 +56,10 @@ impl Target {
 
         let (near, far) = UnixStream::pair()?;
         tokio::spawn(async move {
-            let greeting = Greeting::accept(Box::new(Socket(far)), &Guard::default()).await?;
-            connection::serve(greeting, handle, &PortShare::new(None), None).await
+            let (stream, admission) =
+                Greeting::accept(Box::new(far), &Guard::default()).await?.admit();
+            connection::serve(stream, admission, PortShare::new(handle, None)).await;
+            io::Result::Ok(())
         });
         open(near, Ipv4Addr::LOCALHOST.into(), &address, &options).await
     }

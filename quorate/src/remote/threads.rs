@@ -1,14 +1,7 @@
-//! The threads of a client port.
-//!
-//! Each thread has its own runtime, and a connection stays on one of them. The tasks of a
-//! connection therefore wake each other without a thread switch. Everything that has a limit is
-//! shared by all threads.
+//! Threads that run a tokio runtime.
 
-use crate::sockets::Connection;
 use std::io;
-use std::sync::Arc;
 use std::thread::JoinHandle;
-use tokio::net::TcpStream;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
 
@@ -78,26 +71,5 @@ impl Drop for PortThread {
             // If the thread panicked, the panic hook has already reported it.
             let _ = thread.join();
         }
-    }
-}
-
-/// Spreads connections over the runtimes of a port's threads. Each connection holds a reference to
-/// its runtime, so the reference counts show how many there are.
-#[derive(Debug, Default)]
-pub(super) struct Balancer(Vec<Arc<Handle>>);
-
-impl Balancer {
-    pub(super) fn add(&mut self, runtime: &IdleRuntime) {
-        self.0.push(Arc::new(runtime.handle().clone()));
-    }
-
-    /// Moves `socket` to the runtime with the fewest connections, whose thread polls it from now
-    /// on. Keep the returned reference until the connection closes.
-    pub(super) fn assign(&self, socket: Connection) -> io::Result<(Connection, Arc<Handle>)> {
-        let runtime = self.0.iter().min_by_key(|runtime| Arc::strong_count(runtime));
-        let runtime = runtime.expect("a port has a thread");
-        let _inside = runtime.enter();
-        let socket = socket.convert(|socket| TcpStream::from_std(socket.into_std()?))?;
-        Ok((socket, Arc::clone(runtime)))
     }
 }

@@ -2,25 +2,18 @@
 
 use super::CLIENTS_MAX;
 use crate::Handle;
-use crate::sockets::{Culprit, LockoutDetector};
+use crate::sockets::{Culprit, LockoutDetector, Refusal};
 use crate::status::ServiceInfo;
 use quorate_transport_tcp::rustls;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// How often to look again while the port has a problem.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A limit on a port's connections.
-#[derive(Clone, Copy)]
-pub(super) enum Limit {
-    Clients,
-    Descriptors,
-}
 
 /// The counters of one port.
 #[derive(Default)]
@@ -34,33 +27,39 @@ pub(super) struct Traffic {
     failures: AtomicU64,
     pub(super) commands: AtomicU64,
     pub(super) errors: AtomicU64,
-    /// The size of the replies that are waiting for their sockets.
-    pub(super) reply_bytes: AtomicUsize,
     lockout: LockoutDetector,
     on_failure: Notify,
 }
 
+pub(super) struct Open<'a>(&'a Traffic);
+
+impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        self.0.closed.fetch_add(1, Relaxed);
+    }
+}
+
 impl Traffic {
-    pub(super) fn on_accepted(&self) {
+    /// Counts a client for as long as the result exists.
+    pub(super) fn on_accepted(&self) -> Open<'_> {
         self.accepted.fetch_add(1, Relaxed);
         self.lockout.on_success();
+        Open(self)
     }
 
-    pub(super) fn on_closed(&self) {
-        self.closed.fetch_add(1, Relaxed);
-    }
-
-    /// Counts a connection that is beyond `limit`, and returns the error for its client.
-    pub(super) fn on_rejected(&self, limit: Limit) -> String {
-        let cause = match limit {
-            Limit::Clients => format!(
+    /// Counts a connection that is refused, and returns the error for its client.
+    pub(super) fn on_rejected(&self, refusal: Refusal) -> String {
+        let cause = match refusal {
+            Refusal::Full => format!(
                 "its limit of {CLIENTS_MAX} client connections is reached. Find the clients that \
                  leak connections, or share one `Client` between tasks"
             ),
-            Limit::Descriptors => "its limit on open files leaves no room for more connections. \
+            Refusal::NoDescriptor => {
+                "its limit on open files leaves no room for more connections. \
                                    Find the clients that leak connections, or raise the limit \
                                    (`ulimit -n`, or LimitNOFILE in the systemd unit)"
-                .into(),
+                    .into()
+            }
         };
         let total = self.rejected.fetch_add(1, Relaxed) + 1;
         if total.is_power_of_two() {

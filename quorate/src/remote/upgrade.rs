@@ -6,10 +6,9 @@
 //! it would after a broken connection. As a result, commands aren't delayed if a faulty device
 //! keeps the stream from opening, and the stream is as secure as the TCP connection.
 
-use super::handshake::{Accepted, Greeting};
+use super::handshake::Greeting;
 use super::options::{ClientNetwork, ClientOptions};
 use super::pipe::{Medium, Pipe};
-use super::shared_tasks::SharedTasks;
 use super::target::Connected;
 use super::wire::{ReplicaMessage, StreamOffer};
 use crate::builder::Device;
@@ -39,10 +38,10 @@ const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// The replica's port for RDMA streams.
 #[derive(Debug)]
 pub(crate) struct StreamPort {
-    acceptor: Acceptor,
-    token: u64,
-    addresses: Vec<IpAddr>,
-    pub(super) tasks: SharedTasks,
+    pub(super) acceptor: Acceptor,
+    /// The RDMA connection manager treats a loopback address as all devices. The offer's token
+    /// admits only clients that were able to reach the TCP port.
+    pub(super) offer: StreamOffer,
 }
 
 impl StreamPort {
@@ -53,7 +52,6 @@ impl StreamPort {
         library: &Library,
         ip: IpAddr,
         nics: Option<&AdapterOptions>,
-        spin: Duration,
     ) -> Option<Self> {
         let listed = nics.filter(|_| !ip.is_loopback()).map(|nics| local_addresses(library, nics));
         let mut listed = listed.and_then(Result::ok).unwrap_or_default();
@@ -78,31 +76,9 @@ impl StreamPort {
                      device with `ibv_devinfo`, then restart the replica"
                 );
             });
-        Some(Self {
-            acceptor: acceptor.ok()?,
-            token: quorate_transport_tcp::nonce().ok()?,
-            addresses,
-            tasks: SharedTasks::new(spin),
-        })
-    }
-
-    pub(super) fn offer(&self) -> StreamOffer {
-        let port = self.acceptor.local_addr().port();
-        StreamOffer { port, token: self.token, addresses: self.addresses.clone() }
-    }
-
-    pub(super) async fn accept(&mut self) -> io::Result<Accepted> {
-        // The RDMA connection manager treats a loopback address as all devices. We use the token to
-        // admit only clients that were able to reach the TCP port.
-        let stream = loop {
-            let stream = std::future::poll_fn(|context| self.acceptor.poll_accept(context)).await;
-            if stream.private_data().starts_with(&self.token.to_le_bytes()) {
-                break stream;
-            }
-        };
-        let peer = stream.peer_addr().ok_or(io::ErrorKind::NotConnected)?;
-        let stream = Box::new(TokioStream::new(stream, Some(self.tasks.poller()))?);
-        Ok(Accepted { stream, peer, mover: None })
+        let (acceptor, token) = (acceptor.ok()?, quorate_transport_tcp::nonce().ok()?);
+        let offer = StreamOffer { port: acceptor.local_addr().port(), token, addresses };
+        Some(Self { acceptor, offer })
     }
 }
 
@@ -174,7 +150,7 @@ impl Dialer {
     ) -> io::Result<(Pipe, ReplicaMessage)> {
         let limit = SETUP_TIMEOUT.max(options.response_timeout);
         let stream = self.connect(ip, offer, limit).await?;
-        let mut stream = TokioStream::new(stream, None)?;
+        let mut stream = TokioStream::new(stream)?;
         let handshake = Greeting::open(Box::new(&mut stream), address, options);
         let (greeting, welcome) = timeout(limit, handshake).await??;
         let established = greeting.finish();
@@ -263,6 +239,7 @@ pub(super) async fn require(
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
+    use crate::sockets::{ClientThreads, Entrance, EventLoops, Limits, Listener, Visitor};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
@@ -270,17 +247,30 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let library = Device::SharedMemory(directory.path().join("shm")).verbs().unwrap();
         let ip = IpAddr::from([127, 0, 0, 1]);
-        let mut port = StreamPort::bind(&library, ip, None, Duration::ZERO).unwrap();
-        let offer = port.offer();
+        let StreamPort { acceptor, offer } = StreamPort::bind(&library, ip, None).unwrap();
+        let loops = EventLoops::start(ClientThreads::choose(2), false, Duration::ZERO).unwrap();
+        let limits = Limits { connections_max: 9, pending_max: 9, has_login_timeout: true };
+        let mut entrance =
+            Entrance::new(Listener::open("127.0.0.1:0", Port::Clients).unwrap(), limits)
+                .with_loops(loops.into())
+                .with_streams(acceptor, &offer.token.to_le_bytes());
 
         let client = Endpoint::start(&library, EndpointOptions::default()).unwrap();
         let mut streams = Vec::new();
         for token in [!offer.token, offer.token] {
             let stream =
                 client.connect(None, (ip, offer.port).into(), &token.to_le_bytes(), RETRY_MAX);
-            let stream = streams.push_mut(TokioStream::new(stream.await.unwrap(), None).unwrap());
+            let stream = streams.push_mut(TokioStream::new(stream.await.unwrap()).unwrap());
             stream.write_u64(token).await.unwrap();
         }
-        assert_eq!(port.accept().await.unwrap().stream.read_u64().await.unwrap(), offer.token);
+        let (sender, mut tokens) = tokio::sync::mpsc::channel(2);
+        let serve = |Visitor { mut stream, .. }| {
+            let sender = sender.clone();
+            async move { sender.send(stream.read_u64().await.unwrap()).await.unwrap() }
+        };
+        tokio::select! {
+            () = entrance.run(serve, |_, _| async {}) => {}
+            token = tokens.recv() => assert_eq!(token, Some(offer.token)),
+        }
     }
 }

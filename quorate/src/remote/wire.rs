@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! frame    = length u32 (of what follows), kind u8, id u64, body
-//! client:    1 hello   body = "quorate", versions, shard u32 (all ones: none)   (id 0)
+//! client:    1 hello   body = "quorate", versions, shard u32 (all ones: none),
+//!                             [1, if it only renews sessions]                    (id 0)
 //!            2 group   body = one group, as in quorate_consensus::batch
 //!            3 queries body = consistency, timeout_ms u32, count u32, items
 //!            4 proof   body = code                                              (id 0)
@@ -14,7 +15,7 @@
 //!                             election_timeout_us u32, cluster u64, configuration u64, count u16,
 //!                             count * (node u16, length u16, client address),
 //!                             length u32, application and shard as JSON,
-//!                             [port for streams u16, token u64, IPv6 address*]   (id 0)
+//!                             [port for streams u16, token u64, IPv6 address*]
 //!            2 outcome body = leader u16, stamp_ms u64, status u8, rest by status
 //!            3 challenge no body;  4 proof body = code                          (id 0)
 //!            5 events  body = era u64, (slot u64, index u32, item)*
@@ -28,6 +29,10 @@
 //! The hello, the challenge and the refusal are the same in every version, except that a later
 //! release may append fields to the first two. The welcome names the highest version that both ends
 //! speak, and uses it.
+//!
+//! On a connection to a host of shards, the top 16 bits of an ID are the shard. The first request
+//! for a shard other than the hello's is preceded by that shard's welcome, whose ID has no other
+//! bits. If the shard is not there, only that request is refused.
 //!
 //! All integers are little endian, and node 0 means none. Outcomes can arrive in any order, so each
 //! carries the ID of its request. A subscription gets events until it has used up its window, and
@@ -51,6 +56,9 @@ pub(crate) const VERSIONS: WireVersions = WireVersions { oldest: 4, newest: 4 };
 /// maximum size.
 pub(crate) const FRAME_BYTES_MAX: usize = 81 << 20;
 
+/// The most that a frame adds to the size of its contents.
+pub(super) const FRAME_OVERHEAD_BYTES: usize = 64;
+
 /// A subscription's outcome follows once it has been sent this much.
 pub(super) const WINDOW_BYTES: usize = 1 << 20;
 
@@ -62,6 +70,16 @@ pub(super) fn window_bytes(page: &EventPage) -> usize {
 /// What became of a request, and the replica's applied slot at that point.
 pub(super) type Outcome = Result<(Slot, GroupOutcome), Failure>;
 
+/// The ID of a shard's welcome. Those of its requests follow.
+pub(super) fn first_id(shard: u16) -> u64 {
+    u64::from(shard) << 48
+}
+
+#[inline]
+pub(super) fn shard_of(id: u64) -> u16 {
+    (id >> 48) as u16
+}
+
 const LINEARIZABLE: u8 = 0;
 const STALE: u8 = 1;
 const AT_LEAST: u8 = 2;
@@ -72,7 +90,7 @@ const HEADER_BYTES: usize = 13;
 /// A message from a client.
 #[derive(Clone, PartialEq, Debug)]
 pub enum ClientMessage {
-    Hello { versions: WireVersions, shard: Option<u16> },
+    Hello { versions: WireVersions, shard: Option<u16>, is_for_renewals: bool },
     Proof { code: Bytes },
     Group { id: u64, group: Bytes },
     Queries { id: u64, consistency: Consistency, timeout_ms: u32, count: u32, items: Bytes },
@@ -87,6 +105,7 @@ pub enum ClientMessage {
 pub enum ReplicaMessage {
     Welcome {
         version: u8,
+        shard: u16,
         node: NodeId,
         leader: Option<NodeId>,
         command_bytes_max: u32,
@@ -174,14 +193,48 @@ impl From<Malformed> for std::io::Error {
     }
 }
 
+#[inline]
 fn frame(out: &mut BytesMut, kind: u8, id: u64, body: impl FnOnce(&mut BytesMut)) {
+    frame_before(out, kind, id, 0, body);
+}
+
+/// Appends a frame without its last `rest` bytes.
+#[inline]
+fn frame_before(
+    out: &mut BytesMut,
+    kind: u8,
+    id: u64,
+    rest: usize,
+    body: impl FnOnce(&mut BytesMut),
+) {
     let start = out.len();
-    out.put_u32_le(0);
-    out.put_u8(kind);
-    out.put_u64_le(id);
+    let mut header = [0; HEADER_BYTES];
+    header[4] = kind;
+    header[5..].copy_from_slice(&id.to_le_bytes());
+    out.extend_from_slice(&header);
     body(out);
-    let length = (out.len() - start - 4) as u32;
+    let length = (out.len() + rest - start - 4) as u32;
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+}
+
+pub(super) const REPLIES_HEADER_BYTES: usize = HEADER_BYTES + 19;
+
+/// Encodes the outcome [`GroupOutcome::Applied`] up to its items, which have `length` bytes.
+#[inline]
+pub(super) fn replies_header(
+    id: u64,
+    (leader, stamp_ms): (Option<NodeId>, u64),
+    slot: Slot,
+    length: usize,
+) -> [u8; REPLIES_HEADER_BYTES] {
+    let mut header = [0; REPLIES_HEADER_BYTES];
+    header[..4].copy_from_slice(&((REPLIES_HEADER_BYTES - 4 + length) as u32).to_le_bytes());
+    header[4] = 2;
+    header[5..13].copy_from_slice(&id.to_le_bytes());
+    header[13..15].copy_from_slice(&node(leader).to_le_bytes());
+    header[15..23].copy_from_slice(&stamp_ms.to_le_bytes());
+    header[24..].copy_from_slice(&slot.0.to_le_bytes());
+    header
 }
 
 fn node(leader: Option<NodeId>) -> u16 {
@@ -218,6 +271,19 @@ fn take_position(body: &mut Bytes) -> Option<Position> {
 }
 
 impl ClientMessage {
+    #[inline]
+    pub(super) fn id(&self) -> u64 {
+        match *self {
+            Self::Hello { .. } | Self::Proof { .. } => 0,
+            Self::Group { id, .. }
+            | Self::Queries { id, .. }
+            | Self::Cancel { id }
+            | Self::Open { id, .. }
+            | Self::Subscribe { id, .. }
+            | Self::Ping { id } => id,
+        }
+    }
+
     /// Encodes a [`ClientMessage::Group`] whose group `write` appends.
     pub(super) fn encode_group(out: &mut BytesMut, id: u64, write: impl FnOnce(&mut BytesMut)) {
         frame(out, 2, id, write);
@@ -225,10 +291,11 @@ impl ClientMessage {
 
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Hello { versions, shard } => frame(out, 1, 0, |out| {
+            Self::Hello { versions, shard, is_for_renewals } => frame(out, 1, 0, |out| {
                 out.put_slice(MAGIC);
                 out.put_slice(&versions.to_bytes());
                 out.put_u32_le(shard.map_or(u32::MAX, u32::from));
+                out.extend(is_for_renewals.then_some(1));
             }),
             Self::Proof { code } => frame(out, 4, 0, |out| out.put_slice(code)),
             Self::Cancel { id } => frame(out, 5, *id, |_| {}),
@@ -253,13 +320,14 @@ impl ClientMessage {
         }
     }
 
+    #[inline]
     fn decode(kind: u8, id: u64, mut body: Bytes) -> Option<Self> {
         match kind {
             1 if body.len() >= 9 && body.starts_with(MAGIC) => {
                 body.advance(7);
                 let versions = WireVersions::from_bytes([body.get_u8(), body.get_u8()]);
                 let shard = body.try_get_u32_le().ok().and_then(|shard| shard.try_into().ok());
-                Some(Self::Hello { versions, shard })
+                Some(Self::Hello { versions, shard, is_for_renewals: body.first() == Some(&1) })
             }
             2 => Some(Self::Group { id, group: body }),
             5 if body.is_empty() => Some(Self::Cancel { id }),
@@ -290,10 +358,22 @@ impl ClientMessage {
 }
 
 impl ReplicaMessage {
+    /// Refuses a request, or with ID 0 the connection.
+    pub(super) fn refusal(id: u64, text: &str) -> Self {
+        let outcome = Err(Failure::Rejected(Reason::Remote(text.into())));
+        Self::Outcome { id, leader: None, stamp_ms: 0, outcome }
+    }
+
+    /// Encodes a [`ReplicaMessage::Events`] without the page's runs.
+    pub(super) fn encode_events_header(out: &mut BytesMut, id: u64, page: &EventPage) {
+        frame_before(out, 5, id, page.bytes(), |out| page.encode_header(out));
+    }
+
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
             Self::Welcome {
                 version,
+                shard,
                 node: own,
                 leader,
                 command_bytes_max,
@@ -302,7 +382,7 @@ impl ReplicaMessage {
                 application,
                 streams,
             } => {
-                frame(out, 1, 0, |out| {
+                frame(out, 1, first_id(*shard), |out| {
                     out.put_u8(*version);
                     out.put_u16_le(own.0);
                     out.put_u16_le(node(*leader));
@@ -325,12 +405,13 @@ impl ReplicaMessage {
             }
             Self::Challenge => frame(out, 3, 0, |_| {}),
             Self::Proof { code } => frame(out, 4, 0, |out| out.put_slice(code)),
-            Self::Outcome { id, leader, stamp_ms, outcome } => frame(out, 2, *id, |out| {
-                out.put_u16_le(node(*leader));
-                out.put_u64_le(*stamp_ms);
-                put_outcome(out, outcome);
-            }),
-            Self::Events { id, page } => frame(out, 5, *id, |out| page.encode(out)),
+            Self::Outcome { id, leader, stamp_ms, outcome } => {
+                frame(out, 2, *id, |out| put_outcome(out, *leader, *stamp_ms, outcome));
+            }
+            Self::Events { id, page } => {
+                Self::encode_events_header(out, *id, page);
+                page.runs().for_each(|run| out.put_slice(run));
+            }
         }
     }
 
@@ -338,6 +419,7 @@ impl ReplicaMessage {
         match kind {
             1 if body.len() >= 9 => Some(Self::Welcome {
                 version: body.get_u8(),
+                shard: shard_of(id),
                 node: NodeId(body.get_u16_le()),
                 leader: take_node(&mut body),
                 command_bytes_max: body.get_u32_le(),
@@ -372,7 +454,10 @@ impl ReplicaMessage {
     }
 }
 
-fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
+#[inline]
+fn put_outcome(out: &mut BytesMut, leader: Option<NodeId>, stamp_ms: u64, outcome: &Outcome) {
+    out.put_u16_le(node(leader));
+    out.put_u64_le(stamp_ms);
     let (slot, outcome) = match outcome {
         Ok(known) => known,
         Err(Failure::Rejected(reason)) => return put_reason(out, 4, reason),
@@ -478,6 +563,7 @@ fn take_reason(body: &mut Bytes) -> Option<Reason> {
     }
 }
 
+#[inline]
 fn take_frame(
     buffer: &mut BytesMut,
     bytes_max: usize,
@@ -489,20 +575,22 @@ fn take_frame(
     if length + 4 < HEADER_BYTES || length > bytes_max {
         return Err(Malformed);
     }
-    if buffer.len() < length + 4 {
+    let Some(&[_, _, _, _, kind, ref id @ ..]) =
+        buffer.first_chunk::<HEADER_BYTES>().filter(|_| buffer.len() >= length + 4)
+    else {
         return Ok(None);
-    }
-    buffer.advance(4);
-    let mut frame = buffer.split_to(length).freeze();
-    let kind = frame.get_u8();
-    let id = frame.get_u64_le();
-    Ok(Some((kind, id, frame)))
+    };
+    let id = u64::from_le_bytes(*id);
+    let mut body = buffer.split_to(length + 4).freeze();
+    body.advance(HEADER_BYTES);
+    Ok(Some((kind, id, body)))
 }
 
 /// Removes the next message from `buffer`, or returns `None` if it is incomplete.
 ///
 /// # Errors
 /// Fails if the frame is malformed. The caller must then close the connection.
+#[inline]
 pub fn take_client_message(
     buffer: &mut BytesMut,
     bytes_max: usize,

@@ -151,6 +151,8 @@ impl<S: AsFd> Drop for Connection<S> {
         let is_delivering =
             socket::memory(&stream).is_ok_and(|it| it.undelivered > 0 && it.unread == 0);
         let copy = is_delivering.then(|| stream.as_fd().try_clone_to_owned());
+        // A forked child may have a copy. As after a close, further input resets the connection.
+        shut_down(&stream);
         drop(stream);
         if let Some(Ok(copy)) = copy {
             deliver_rest(copy.into(), buffers, &self.closing);
@@ -160,8 +162,6 @@ impl<S: AsFd> Drop for Connection<S> {
 }
 
 fn deliver_rest(socket: std::net::TcpStream, buffers: Buffers, closing: &PendingLogins) {
-    // As after a close, further input resets the connection.
-    shut_down(&socket);
     let Ok(runtime) = Handle::try_current() else { return };
     let socket = match Port::Clients.renumber(socket) {
         Ok(socket) => socket,

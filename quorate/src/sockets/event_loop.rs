@@ -1,306 +1,336 @@
-//! An event loop that serves connections directly on the replica's thread, which saves thread
-//! wake-ups on every command.
+//! [`EventLoops`], the threads that serve a client port's connections.
 //!
-//! Each connection is a task on an [`Executor`]. A socket event or a reply wakes the task, and the
-//! replica's thread runs it between two iterations of its own loop. Requests go through a `Handle`,
-//! just as they would on any other thread. If a slow state machine is holding up the replica's
-//! thread, the connections run on the tokio runtime instead.
+//! A loop has its own thread. It can also be the replica's [`FrontEnd`], which saves two thread
+//! switches per request. Its own thread then sleeps, except while the replica's thread cannot run
+//! the loop: before the replica starts, during a slow command, and after the replica has stopped.
 
-use super::nonblocking::{pending_if_blocked, read_once};
-use crate::front_end::{Executor, FrontEnd, LocalClient};
-use mio::unix::SourceFd;
-use mio::{Events, Interest, Registry, Token};
+use super::ClientThreads;
+use super::scheduler::{Change, Scheduler, TIME_SLICE};
+use crate::front_end::{FrontEnd, LocalClient};
+use mio::{Registry, Token};
 use parking_lot::Mutex;
-use std::cell::Cell;
-use std::io::{self, IoSlice, Write};
-use std::net::{Shutdown, TcpStream};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
-use std::pin::Pin;
+use quorate_replica::Mailbox;
+use quorate_replica::threads::Parking;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker, ready};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::thread::{JoinHandle, Thread};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
-use tokio::sync::SetOnce;
 
-/// Maximum number of socket events per system call.
-const EVENTS_MAX: usize = 1024;
-/// Sockets use their file descriptor as the token, so this value cannot collide with them.
+/// No socket has this key.
 const WAKER: Token = Token(usize::MAX);
-/// How long connections may run between two iterations of the replica's loop.
-const TIME_SLICE: Duration = Duration::from_millis(1);
+/// While a thread only polls streams, it looks at its sockets after this many polls.
+const POLLS_PER_WAIT: u32 = 16;
 
-thread_local! {
-    /// The descriptor of the event loop that this thread polls before it blocks.
-    static POLLS: Cell<Option<RawFd>> = const { Cell::new(None) };
+/// The loops of one port. Dropping it [stops](Self::stop) them.
+#[derive(Debug)]
+pub struct EventLoops {
+    /// Their own threads run these.
+    separate: Vec<Running>,
+    /// The replica's thread runs this one.
+    front: Option<Running>,
 }
 
-/// Serves connections on the replica's thread.
 #[derive(Debug)]
-pub struct EventLoop {
-    poller: Mutex<Poller>,
-    registry: Registry,
-    /// Indexed by file descriptor.
-    sockets: Mutex<Vec<Readiness>>,
-    executor: Executor,
+struct Running {
+    event_loop: Arc<EventLoop>,
+    thread: Thread,
+    /// `None` once it has stopped.
+    joiner: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// What the threads and the sockets of one loop share.
+pub(super) struct EventLoop {
+    /// Whoever runs the loop holds this lock.
+    scheduler: Mutex<Scheduler>,
+    changes: Mailbox<Change>,
+    parking: Parking,
+    waker: mio::Waker,
+    pub(super) registry: Registry,
+    keys: Mutex<Keys>,
+    /// Provides the connections' timers.
     runtime: Handle,
-    stopped: SetOnce<()>,
+    is_on_own_thread: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
-#[derive(Debug)]
-struct Poller {
-    poll: mio::Poll,
-    events: Events,
-    /// Whether the last poll may have left some events uncollected.
-    has_more: bool,
+#[derive(Default)]
+struct Keys {
+    count: usize,
+    free: Vec<usize>,
 }
 
-/// A socket's readiness, as reported by its events.
-#[derive(Debug, Default)]
-struct Readiness {
-    is_readable: bool,
-    /// The peer has closed its side, so there will be no more events.
-    is_closed: bool,
-    task: Option<Waker>,
+impl std::fmt::Debug for EventLoop {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EventLoop").field("sockets", &self.sockets()).finish_non_exhaustive()
+    }
+}
+
+impl EventLoops {
+    /// Starts the loops. This must be called inside a tokio runtime that outlives them.
+    ///
+    /// With `has_streams`, the replica's thread serves the RDMA streams on any host, since a thread
+    /// switch takes longer than their round trip. They are polled for `spin` after each use.
+    ///
+    /// # Errors
+    /// Fails if the process is out of threads or file descriptors.
+    pub fn start(threads: ClientThreads, has_streams: bool, spin: Duration) -> io::Result<Self> {
+        let count = if threads.uses_replica_thread { 0 } else { threads.count };
+        let separate = (0..count).map(|_| Running::start(spin)).collect::<io::Result<_>>()?;
+        let has_front = threads.uses_replica_thread || has_streams;
+        Ok(Self { separate, front: has_front.then(|| Running::start(spin)).transpose()? })
+    }
+
+    /// Returns what to pass to [`crate::Builder::front_end`], if there is a loop for the replica's
+    /// thread.
+    #[must_use]
+    pub fn front_end(&self) -> Option<impl FrontEnd + use<>> {
+        let Running { event_loop, thread, .. } = self.front.as_ref()?;
+        let (event_loop, thread) = (Arc::clone(event_loop), thread.clone());
+        Some(Front { delegate: Delegate { event_loop, thread }, next: Next::Run })
+    }
+
+    /// Closes all connections, and waits for the threads.
+    pub fn stop(&self) {
+        self.separate.iter().chain(&self.front).for_each(Running::stop);
+    }
+
+    /// The loop for a new socket, or for an RDMA stream.
+    pub(super) fn choose(&self, is_stream: bool) -> &Arc<EventLoop> {
+        let emptiest = self.separate.iter().min_by_key(|it| it.event_loop.sockets());
+        let front = self.front.as_ref();
+        let chosen = if is_stream { front.or(emptiest) } else { emptiest.or(front) };
+        &chosen.expect("there is at least one loop").event_loop
+    }
+}
+
+impl Running {
+    fn start(spin: Duration) -> io::Result<Self> {
+        let poll = mio::Poll::new()?;
+        let event_loop = Arc::new(EventLoop {
+            waker: mio::Waker::new(poll.registry(), WAKER)?,
+            registry: poll.registry().try_clone()?,
+            scheduler: Mutex::new(Scheduler::new(poll, spin)),
+            changes: Mailbox::default(),
+            parking: Parking::default(),
+            keys: Mutex::default(),
+            runtime: Handle::current(),
+            is_on_own_thread: AtomicBool::new(true),
+            is_stopped: AtomicBool::new(false),
+        });
+        let own = Arc::clone(&event_loop);
+        let joiner = quorate_ffi::thread::spawn("quorate-clients", move || own.run_thread())?;
+        Ok(Self { event_loop, thread: joiner.thread().clone(), joiner: Mutex::new(Some(joiner)) })
+    }
+
+    fn stop(&self) {
+        self.event_loop.is_stopped.store(true, Release);
+        self.event_loop.interrupt();
+        self.thread.unpark();
+        // If the thread panicked, the panic hook has already reported it.
+        let _ = self.joiner.lock().take().map(JoinHandle::join);
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.stop();
+    }
 }
 
 impl EventLoop {
-    /// Creates an event loop with no connections. `runtime` provides the timers and the fallback
-    /// threads.
-    ///
-    /// # Errors
-    /// Fails if the process is out of file descriptors.
-    pub fn new(runtime: Handle) -> io::Result<Arc<Self>> {
-        let poll = mio::Poll::new()?;
-        let events = Events::with_capacity(EVENTS_MAX);
-        let registry = poll.registry().try_clone()?;
-        let waker = Arc::new(LoopWaker(mio::Waker::new(&registry, WAKER)?, registry.as_raw_fd()));
-        Ok(Arc::new(Self {
-            registry,
-            poller: Mutex::new(Poller { poll, events, has_more: false }),
-            sockets: Mutex::default(),
-            executor: Executor::new(waker.into()),
-            runtime,
-            stopped: SetOnce::new(),
-        }))
+    fn sockets(&self) -> usize {
+        let keys = self.keys.lock();
+        keys.count - keys.free.len()
     }
 
-    /// Returns the front end that a replica uses to drive this loop.
-    #[must_use]
-    pub fn front_end(self: Arc<Self>) -> impl FrontEnd {
-        Connections { event_loop: self, is_standby: false }
+    /// Returns an unused key, which [`Change::Remove`] frees.
+    pub(super) fn new_key(&self) -> usize {
+        let mut keys = self.keys.lock();
+        keys.free.pop().unwrap_or_else(|| {
+            keys.count += 1;
+            keys.count - 1
+        })
     }
 
-    /// Returns the executor whose tasks the replica's thread runs.
-    #[must_use]
-    pub fn executor(&self) -> &Executor {
-        &self.executor
-    }
-
-    /// Resolves when the replica has stopped, after which the loop's sockets get no more events.
-    pub async fn stopped(&self) {
-        self.stopped.wait().await;
-    }
-
-    /// Takes a socket over from the runtime.
-    ///
-    /// # Errors
-    /// Fails if the kernel is out of memory.
-    pub fn adopt(self: &Arc<Self>, stream: tokio::net::TcpStream) -> io::Result<LoopSocket> {
-        let stream = stream.into_std()?;
-        let descriptor = stream.as_raw_fd();
-        let index = descriptor as usize;
-
-        let mut sockets = self.sockets.lock();
-        if sockets.len() <= index {
-            sockets.resize_with(index + 1, Readiness::default);
+    #[inline]
+    pub(super) fn post(&self, change: Change) {
+        if self.changes.post(change) && self.parking.needs_wake() {
+            self.interrupt();
         }
-        let interest = Interest::READABLE | Interest::WRITABLE;
-        self.registry.register(&mut SourceFd(&descriptor), Token(index), interest)?;
-        let registration = Registration { event_loop: Arc::clone(self), index };
-        Ok(LoopSocket { registration, stream, must_yield: false })
+        if self.is_stopped.load(Acquire) {
+            self.changes.take(&mut Vec::new());
+        }
     }
 
-    /// Collects socket events. Returns whether there is work.
-    fn poll(&self, is_readable: bool) -> bool {
-        POLLS.set(Some(self.registry.as_raw_fd()));
-        let mut sockets = self.sockets.lock();
-        // No socket was ever adopted, as at a follower without clients, so there is nothing to
-        // poll.
-        if sockets.is_empty() {
-            return self.executor.has_tasks();
-        }
+    /// Ends the wait of whichever thread runs the loop.
+    fn interrupt(&self) {
+        // Fails only if a wake-up is pending already.
+        let _ = self.waker.wake();
+    }
 
-        let Poller { poll, events, has_more } = &mut *self.poller.lock();
-        if is_readable || *has_more {
-            let is_interrupted = poll.poll(events, Some(Duration::ZERO)).is_err();
-            *has_more = is_interrupted || events.iter().count() == EVENTS_MAX;
-            for event in events.iter() {
-                let Some(socket) = sockets.get_mut(event.token().0) else { continue };
-                socket.is_readable |= event.is_readable();
-                socket.is_closed |= event.is_read_closed() || event.is_error();
-                socket.task.iter().for_each(Waker::wake_by_ref);
+    fn pass(&self, scheduler: &mut Scheduler) {
+        scheduler.run(&self.changes, |key| self.keys.lock().free.push(key));
+        scheduler.poll_streams(false);
+    }
+
+    fn run_thread(&self) {
+        let _timers = self.runtime.enter();
+        while !self.is_stopped.load(Acquire) {
+            if self.is_on_own_thread.load(Acquire) {
+                self.run_while_wanted(&mut self.scheduler.lock());
+            } else {
+                std::thread::park();
             }
         }
-        *has_more || self.executor.has_tasks()
+        self.scheduler.lock().clear();
+        self.changes.take(&mut Vec::new());
+    }
+
+    fn run_while_wanted(&self, scheduler: &mut Scheduler) {
+        let mut polls = 0;
+        while self.is_on_own_thread.load(Acquire) && !self.is_stopped.load(Acquire) {
+            polls = (polls + 1) % POLLS_PER_WAIT;
+            let has_work = scheduler.has_work() || !self.changes.is_empty();
+            if !has_work && !scheduler.is_polling() {
+                self.parking.announce();
+                scheduler.wait((!self.changes.is_empty()).then_some(Duration::ZERO));
+                self.parking.end();
+            } else if scheduler.has_events || polls == 0 {
+                scheduler.wait(Some(Duration::ZERO));
+            } else if !has_work {
+                // The thread that will produce the input may need this core.
+                std::thread::yield_now();
+            }
+            self.pass(scheduler);
+        }
+        // The replica's threads have ignored the descriptor meanwhile.
+        scheduler.has_events = true;
     }
 }
 
-/// Wakes the replica's thread when another thread has woken one of its tasks.
-struct LoopWaker(mio::Waker, RawFd);
+/// The front end of the standby thread, which has the loop's own thread run the loop.
+#[derive(Clone)]
+struct Delegate {
+    event_loop: Arc<EventLoop>,
+    thread: Thread,
+}
 
-impl Wake for LoopWaker {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        if POLLS.get() != Some(self.1) {
-            // Fails only if a wake-up is pending already.
-            let _ = self.0.wake();
+impl Delegate {
+    fn delegate(&self) {
+        if !self.event_loop.is_on_own_thread.swap(true, Release) {
+            self.thread.unpark();
         }
     }
 }
 
-/// Adapts an event loop to be the front end of the replica's thread or its standby thread.
-struct Connections {
-    event_loop: Arc<EventLoop>,
-    is_standby: bool,
-}
-
-impl FrontEnd for Connections {
-    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.event_loop.registry.as_fd())
+impl FrontEnd for Delegate {
+    fn poll(&mut self, _: bool) -> bool {
+        self.delegate();
+        false
     }
 
+    fn run(&mut self, _: &mut LocalClient) {}
+}
+
+/// The front end of the replica's thread.
+struct Front {
+    delegate: Delegate,
+    next: Next,
+}
+
+/// What the loop needs, apart from the changes in its mailbox.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Nothing,
+    PollStreams,
+    Run,
+    CollectEventsAndRun,
+}
+
+impl Next {
+    fn of(scheduler: &Scheduler) -> Self {
+        if scheduler.has_work() || scheduler.has_events {
+            Self::Run
+        } else if scheduler.is_polling() {
+            Self::PollStreams
+        } else {
+            Self::Nothing
+        }
+    }
+}
+
+impl Front {
+    fn poll_streams(&mut self, will_sleep: bool) {
+        self.next = self.delegate.event_loop.scheduler.try_lock().map_or(Next::Run, |mut it| {
+            it.poll_streams(will_sleep);
+            Next::of(&it)
+        });
+    }
+}
+
+impl FrontEnd for Front {
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.delegate.event_loop.registry.as_fd())
+    }
+
+    #[inline]
     fn poll(&mut self, is_readable: bool) -> bool {
-        self.event_loop.poll(is_readable)
+        if is_readable {
+            self.next = Next::CollectEventsAndRun;
+        } else if self.next == Next::PollStreams {
+            self.poll_streams(false);
+        }
+        let EventLoop { parking, changes, is_on_own_thread, .. } = &*self.delegate.event_loop;
+        parking.end();
+        matches!(self.next, Next::Run | Next::CollectEventsAndRun)
+            || !changes.is_empty()
+            || is_on_own_thread.load(Acquire)
     }
 
     fn run(&mut self, _: &mut LocalClient) {
-        let EventLoop { executor, runtime, .. } = &*self.event_loop;
-        if self.is_standby {
-            executor.pass_to(runtime);
-        } else {
-            let _timers = runtime.enter();
-            executor.run_for(TIME_SLICE);
+        let event_loop = &*self.delegate.event_loop;
+        if event_loop.is_on_own_thread.load(Acquire) {
+            event_loop.is_on_own_thread.store(false, Release);
+            event_loop.interrupt();
+        }
+        let Some(mut scheduler) = event_loop.scheduler.try_lock_for(TIME_SLICE) else {
+            return self.next = Next::CollectEventsAndRun;
+        };
+        if self.next == Next::CollectEventsAndRun || scheduler.has_events {
+            scheduler.wait(Some(Duration::ZERO));
+        }
+        if !event_loop.is_stopped.load(Acquire) {
+            let _timers = event_loop.runtime.enter();
+            event_loop.pass(&mut scheduler);
+        }
+        self.next = Next::of(&scheduler);
+    }
+
+    fn on_idle(&mut self) {
+        if self.next == Next::PollStreams {
+            self.poll_streams(true);
+        }
+        let event_loop = &self.delegate.event_loop;
+        event_loop.parking.announce();
+        if self.next != Next::Nothing || !event_loop.changes.is_empty() {
+            event_loop.interrupt();
         }
     }
 
     fn standby(&self) -> Option<Box<dyn FrontEnd>> {
-        let event_loop = Arc::clone(&self.event_loop);
-        Some(Box::new(Self { event_loop, is_standby: true }))
+        Some(Box::new(self.delegate.clone()))
     }
 }
 
-impl Drop for Connections {
-    /// The replica has stopped. Hand the connections to the runtime, which sends the errors for any
-    /// pending writes.
+impl Drop for Front {
+    /// The replica has stopped, and the connections must tell their clients.
     fn drop(&mut self) {
-        self.event_loop.executor.pass_to(&self.event_loop.runtime);
-        let _ = self.event_loop.stopped.set(());
-    }
-}
-
-/// A socket's entry in the event loop.
-#[derive(Debug)]
-struct Registration {
-    event_loop: Arc<EventLoop>,
-    index: usize,
-}
-
-impl Registration {
-    /// Updates the socket's readiness, and registers this task to be woken by its future events.
-    fn update<T>(&self, context: &Context<'_>, change: impl FnOnce(&mut Readiness) -> T) -> T {
-        let readiness = &mut self.event_loop.sockets.lock()[self.index];
-        readiness.task.get_or_insert_with(|| context.waker().clone());
-        change(readiness)
-    }
-}
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        let mut sockets = self.event_loop.sockets.lock();
-        // The socket is still open and registered, so this cannot fail.
-        let _ = self.event_loop.registry.deregister(&mut SourceFd(&(self.index as i32)));
-        sockets[self.index] = Readiness::default();
-    }
-}
-
-/// A socket in an [`EventLoop`], for use by one task.
-#[derive(Debug)]
-pub struct LoopSocket {
-    /// Must be dropped before the file descriptor can be reused.
-    registration: Registration,
-    stream: TcpStream,
-    /// Forces a yield between two reads, so that a fast client cannot starve other tasks.
-    must_yield: bool,
-}
-
-impl LoopSocket {
-    /// Returns the socket to the runtime.
-    ///
-    /// # Errors
-    /// Fails if the kernel is out of memory.
-    pub fn release(self) -> io::Result<tokio::net::TcpStream> {
-        drop(self.registration);
-        tokio::net::TcpStream::from_std(self.stream)
-    }
-}
-
-impl AsFd for LoopSocket {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.stream.as_fd()
-    }
-}
-
-impl AsyncRead for LoopSocket {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if std::mem::take(&mut self.must_yield) {
-            self.registration.update(context, |socket| socket.is_readable = true);
-            context.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        // Cleared before the read, so that an event during the read is not lost.
-        let take = |at: &mut Readiness| std::mem::take(&mut at.is_readable) || at.is_closed;
-        if !self.registration.update(context, take) {
-            return Poll::Pending;
-        }
-
-        // A short read means that the socket is drained, and new data will trigger another event.
-        self.must_yield = ready!(read_once(&self.stream, buffer))?;
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for LoopSocket {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.registration.update(context, |_| ());
-        pending_if_blocked(self.stream.write(bytes))
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.registration.update(context, |_| ());
-        pending_if_blocked(self.stream.write_vectored(slices))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(self.stream.shutdown(Shutdown::Write))
+        self.delegate.delegate();
+        // That thread may have announced its wait before our last poll.
+        self.delegate.event_loop.interrupt();
     }
 }

@@ -65,7 +65,7 @@ impl Listener {
         }
     }
 
-    fn wrap(&self, socket: std::net::TcpStream) -> io::Result<Connection> {
+    pub(super) fn wrap(&self, socket: std::net::TcpStream) -> io::Result<Connection> {
         Ok(Connection::new(TcpStream::from_std(socket)?, &POOL, self.closing.clone()))
     }
 

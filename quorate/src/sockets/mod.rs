@@ -2,6 +2,8 @@
 //! replica's file descriptors and memory.
 
 #[cfg(feature = "tokio")]
+mod admission;
+#[cfg(feature = "tokio")]
 mod buffers;
 #[cfg(feature = "tokio")]
 mod connection;
@@ -11,12 +13,16 @@ mod event_loop;
 mod listener;
 mod lockout;
 #[cfg(feature = "tokio")]
-pub(crate) mod nonblocking;
+mod loop_socket;
 #[cfg(feature = "tokio")]
 mod pending_logins;
+#[cfg(feature = "tokio")]
+mod scheduler;
 #[cfg(all(test, feature = "tokio"))]
 mod tests;
 mod threads;
+#[cfg(feature = "tokio")]
+mod visitor;
 
 pub use lockout::{Culprit, LockoutDetector};
 pub use quorate_transport_tcp::connections::{Arrival, MONITORING_CONNECTIONS_MAX, Port};
@@ -24,9 +30,11 @@ pub use quorate_transport_tcp::listen_addresses;
 pub use threads::ClientThreads;
 #[cfg(feature = "tokio")]
 pub use {
+    admission::{Entrance, Limits, Refusal},
     buffers::{LoginFlag, set_buffer_pool_bytes},
     connection::Connection,
-    event_loop::{EventLoop, LoopSocket},
+    event_loop::EventLoops,
     listener::Listener,
     pending_logins::{PendingLogin, PendingLogins},
+    visitor::{Duplex, Place, Visitor},
 };

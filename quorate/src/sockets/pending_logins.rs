@@ -9,14 +9,12 @@
 //! The peer port has no async runtime, so it implements the same two rules in its own loop
 //! (`transport-tcp/src/links.rs`).
 
-use super::{Arrival, Connection, Listener};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 /// The arrival time, plus a counter that breaks ties.
@@ -94,49 +92,6 @@ impl PendingLogins {
     #[must_use]
     pub fn count(&self) -> usize {
         self.waiting().connections.len()
-    }
-
-    /// Waits for the next connection to `listener`. If there is no descriptor for it, it takes that
-    /// of the oldest pending login. Cancelling this may close the new connection.
-    pub async fn accept(&self, listener: &Listener) -> (Connection, SocketAddr) {
-        loop {
-            if let Ok(admitted) = self.accept_or_refuse(listener).await {
-                return admitted;
-            }
-        }
-    }
-
-    /// Like [`PendingLogins::accept`], but also returns if a connection cannot be admitted.
-    ///
-    /// # Errors
-    /// See [`Listener::make_room`].
-    pub async fn accept_or_refuse(
-        &self,
-        listener: &Listener,
-    ) -> Result<(Connection, SocketAddr), Option<std::net::TcpStream>> {
-        match listener.accept().await {
-            Arrival::Admitted(connection, peer) => Ok((connection, peer)),
-            Arrival::Refused(socket) => listener.make_room(socket, || self.evict_oldest()).await,
-        }
-    }
-
-    /// Spawns `greeting` on the tokio runtime, and counts it as a pending login until it completes.
-    /// If there are already `places` pending logins, the oldest one is evicted first.
-    pub async fn greet(&self, places: usize, greeting: impl Future<Output = ()> + Send + 'static) {
-        if self.count() >= places {
-            self.close_oldest(|_| true);
-        }
-        let (close, closed) = oneshot::channel::<()>();
-        let pending_login = self.enter(move || drop(close));
-        tokio::spawn(async move {
-            tokio::select! {
-                _ = closed => {}
-                () = greeting => {}
-            }
-            drop(pending_login);
-        });
-        // Let the task read what has already arrived, before a flood of connections can evict it.
-        tokio::task::yield_now().await;
     }
 
     /// Closes connections as they time out, for as long as this future is polled. It never

@@ -11,8 +11,8 @@ const LARGE_HOST_CPUS: usize = 4;
 pub struct ClientThreads {
     /// The number of client threads.
     pub count: usize,
-    /// Whether busy connections move to the replica's thread, which saves two thread switches per
-    /// request but limits the port to one core.
+    /// Whether the replica's thread serves the connections instead, which saves two thread switches
+    /// per request but limits the port to one core.
     pub uses_replica_thread: bool,
 }
 

@@ -83,7 +83,9 @@ impl Handle {
     #[inline]
     pub(super) fn submit<T>(&self, body: impl FnOnce(ReplySender<T>) -> Body) -> Pending<T> {
         let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request { terms: self.terms, body: body(reply) });
+        let mut staged = Vec::with_capacity(1);
+        self.shared.stage(Request { terms: self.terms, body: body(reply) }, &mut staged);
+        self.shared.submit_all(&mut staged);
         Pending::receiving(receiver)
     }
 
@@ -223,11 +225,15 @@ impl Handle {
     /// exceed 2 MiB, the remaining queries get no reply, and you need to send them again.
     #[must_use]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
-        self.read(count, queries, ReadKey { terms: self.terms, consistency, are_separate: false })
-    }
-
-    pub(super) fn read(&self, count: u32, queries: Bytes, key: ReadKey) -> Pending {
+        let key = ReadKey { terms: self.terms, consistency, are_separate: count == 1 };
         let length = queries.len();
+        let mut rest = &queries[..];
+        if count == 1
+            && let Some(query) = batch::take_item(&mut rest)
+            && rest.is_empty()
+        {
+            return Pending::batched(self.shared.join(length, |to| to.reads.append(key, query)));
+        }
         Pending::batched(self.shared.join(length, |to| to.reads.push(key, count, queries.into())))
     }
 

@@ -13,16 +13,19 @@ pub(crate) mod commands;
 pub(crate) mod completion;
 pub(crate) mod consistency;
 pub(crate) mod deadlines;
+pub(crate) mod group;
 pub(crate) mod handle;
 pub(crate) mod health;
 mod health_check;
 pub(crate) mod leadership;
 pub(crate) mod local_client;
+pub(crate) mod mailbox;
 pub(crate) mod notification;
 pub(crate) mod operations;
 pub(crate) mod outcome;
 pub(crate) mod pending;
 pub(crate) mod port;
+pub(crate) mod port_client;
 pub(crate) mod quota;
 pub(crate) mod request;
 pub(crate) mod shared;
@@ -30,7 +33,7 @@ pub(crate) mod subscription;
 pub(crate) mod view;
 pub(crate) mod waiting;
 
-/// What `batches` and `completion` synchronize with. `tests/loom.rs` substitutes its own versions.
+/// What `batches`, `completion` and `mailbox` synchronize with. `tests/loom.rs` has its own.
 mod sync {
     pub(super) use parking_lot::{Mutex, MutexGuard};
     pub(super) use std::hint::spin_loop;

@@ -1,11 +1,8 @@
 //! What the library's own ports and the simulator need from a [`Handle`].
 
-use crate::client::consistency::Consistency;
 use crate::client::handle::Handle;
 use crate::client::operations::Operation;
-use crate::client::outcome::GroupOutcome;
 use crate::client::pending::Pending;
-use crate::client::request::{Body, ReadKey};
 use crate::events::feed::EventSource;
 use crate::events::position::Position;
 use crate::events::store::LocalSource;
@@ -17,21 +14,6 @@ use std::sync::atomic::Ordering;
 /// Requests in the terms of the wire protocol. The `quorate` crate does not export this trait, so
 /// applications cannot call these methods.
 pub trait PortRequests {
-    /// Proposes one complete command group (a header and its commands, see
-    /// [`quorate_consensus::batch`]). This is for clients that assign their own sequence numbers,
-    /// so that they can continue their session on another replica. Such sessions are opened and
-    /// closed by commands to the control session.
-    ///
-    /// Resolves when this replica has applied the group, and also returns the applied slot. A retry
-    /// returns the original outcome.
-    #[must_use]
-    fn propose_group(&self, group: Bytes) -> Pending<(Slot, GroupOutcome)>;
-
-    /// Runs the queries of `count` different callers. Resolves to the replies to the first ones, at
-    /// least one. [`crate::Reason::QueryFailed`] only concerns the first query.
-    #[must_use]
-    fn query_separately(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending;
-
     /// Like [`Handle::subscribe_to`], but leaves the events encoded.
     #[must_use]
     fn event_source(&self, topic: &str, after: Position) -> Box<dyn EventSource>;
@@ -61,14 +43,6 @@ pub trait PortRequests {
 }
 
 impl PortRequests for Handle {
-    fn propose_group(&self, group: Bytes) -> Pending<(Slot, GroupOutcome)> {
-        self.submit(|reply| Body::Group { bytes: group, reply })
-    }
-
-    fn query_separately(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
-        self.read(count, queries, ReadKey { terms: self.terms, consistency, are_separate: true })
-    }
-
     fn event_source(&self, topic: &str, after: Position) -> Box<dyn EventSource> {
         Box::new(LocalSource::new(Arc::clone(&self.shared.events), topic, after))
     }

@@ -4,14 +4,15 @@ use crate::client::batches::CallerBatch;
 use crate::client::commands::Commands;
 use crate::client::completion::{Completer, Framing};
 use crate::client::consistency::Consistency;
+use crate::client::group::RemoteGroup;
 use crate::client::operations::Operation;
-use crate::client::outcome::{Failure, GroupOutcome};
-use crate::client::pending::ReplySender;
+use crate::client::outcome::Failure;
+use crate::client::port_client::PortReply;
 use crate::client::view::Reader;
 use crate::options::nanos;
 use bytes::Bytes;
-use quorate_consensus::batch::{GROUP_HEADER_BYTES, take_item};
-use quorate_consensus::{Ballot, Nanos, Slot};
+use quorate_consensus::batch::take_item;
+use quorate_consensus::{Ballot, Nanos};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -45,10 +46,9 @@ pub(crate) struct Terms {
 pub(crate) enum Body {
     /// Commands to which this replica assigns sequence numbers.
     Proposal(Proposal),
-    /// One group, with its header, whose sequence numbers a remote client has assigned.
     Group {
-        bytes: Bytes,
-        reply: ReplySender<(Slot, GroupOutcome)>,
+        group: RemoteGroup,
+        reply: PortReply,
     },
     Read {
         queries: Queries,
@@ -305,7 +305,7 @@ impl Body {
     pub(crate) fn length(&self) -> usize {
         match self {
             Self::Proposal(proposal) => proposal.commands.len(),
-            Self::Group { bytes, .. } => bytes.len().saturating_sub(GROUP_HEADER_BYTES),
+            Self::Group { group, .. } => group.items().len(),
             Self::Read { queries, .. } => queries.items.len(),
             Self::Operation(_) => 0,
         }
@@ -341,7 +341,7 @@ impl Body {
                 completer.fail(failure);
             }
             Self::Read { queries, .. } => queries.reply.fail(failure),
-            Self::Group { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Group { reply, .. } => reply.send(Err(failure)),
             Self::Operation(operation) => operation.fail(failure),
         }
     }

@@ -4,6 +4,7 @@ use crate::client::absences::SharedAbsences;
 use crate::client::batches::{JOINING_BYTES_MAX, SharedBatches};
 use crate::client::completion::Ticket;
 use crate::client::health::SharedHealth;
+use crate::client::mailbox::Mailbox;
 use crate::client::notification::{NOTIFICATIONS_MAX, Notification};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::quota::Quota;
@@ -13,7 +14,6 @@ use crate::options::{NodeOptions, nanos};
 use crate::status::{Availability, Problem, SharedStatus, Status};
 use crate::threads::Parking;
 use bytes::Bytes;
-use crossbeam_queue::SegQueue;
 use quorate_consensus::batch::CommandLimit;
 use quorate_consensus::{Ballot, Nanos, RoleName, Slot};
 use quorate_transport::{BufferPool, Wake};
@@ -37,9 +37,8 @@ pub(crate) struct Shared {
     pub(crate) batches: SharedBatches<BatchKey>,
     /// Queries from all threads. They have their own batches, so that neither closes the other's.
     pub(crate) reads: SharedBatches<ReadKey>,
-    /// All other requests, in order. A fixed array for the default limit would use 10 MiB per
-    /// shard, whereas this queue allocates one block per 31 requests.
-    pub(crate) requests: SegQueue<Request>,
+    /// All other requests, in order.
+    pub(crate) requests: Mailbox<Request>,
     pub(crate) quota: Quota,
     /// [`NodeOptions::request_timeout`].
     pub(crate) request_timeout: Nanos,
@@ -114,7 +113,7 @@ impl Shared {
             events,
             reads: SharedBatches::new(None, JOINING_BYTES_MAX),
             batches: SharedBatches::new(buffer_pool.clone(), options.unstable.batch_bytes_max),
-            requests: SegQueue::new(),
+            requests: Mailbox::default(),
             quota: Quota::new(options.unstable.requests_max, options.command_bytes_max),
             request_timeout: nanos(options.request_timeout),
             election_timeout: nanos(options.election_timeout_min),
@@ -173,16 +172,22 @@ impl Shared {
         }
     }
 
-    /// Queues a request and wakes the replica's thread, or replies with an error.
-    pub(crate) fn submit(&self, request: Request) {
-        if self.stopping.load(Ordering::Acquire) {
-            return request.body.fail(Failure::Rejected(Reason::Stopped));
+    /// Adds `request` to those for [`Shared::submit_all`], or replies with an error.
+    #[inline]
+    pub(crate) fn stage(&self, request: Request, staged: &mut Vec<Request>) {
+        let is_stopping = self.stopping.load(Ordering::Acquire);
+        match if is_stopping { Err(Reason::Stopped) } else { self.quota.reserve(&request.body) } {
+            Ok(()) => staged.push(request),
+            Err(reason) => request.body.fail(Failure::Rejected(reason)),
         }
-        if let Err(reason) = self.quota.reserve(&request.body) {
-            return request.body.fail(Failure::Rejected(reason));
+    }
+
+    /// Queues the `staged` requests, and wakes the replica's thread.
+    #[inline]
+    pub(crate) fn submit_all(&self, staged: &mut Vec<Request>) {
+        if self.requests.post_all(staged) {
+            self.on_queued();
         }
-        self.requests.push(request);
-        self.on_queued();
     }
 
     /// Calls `add` to queue one request with `length` bytes in a batch, and wakes the replica's
@@ -250,11 +255,11 @@ impl Shared {
 
     /// Fails all queued requests after the replica's thread has exited.
     pub(crate) fn reject_queued(&self) {
-        let (mut batches, mut reads) = Default::default();
+        let (mut batches, mut reads, mut others) = Default::default();
         self.batches.take(&mut batches);
         self.reads.take(&mut reads);
         let reads = reads.into_iter().map(Request::from);
-        let others = std::iter::from_fn(|| self.requests.pop());
+        self.requests.take(&mut others);
         for request in batches.into_iter().map(Request::from).chain(reads).chain(others) {
             request.body.fail(Failure::Rejected(Reason::Stopped));
         }

@@ -3,6 +3,7 @@
 use crate::client::completion::Completer;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
+use crate::client::port_client::PortReply;
 use crate::state::guard::discard;
 use crate::state::state_machine::AnyView;
 use quorate_consensus::Slot;
@@ -26,6 +27,8 @@ pub struct View<V> {
 pub(crate) enum Reader {
     /// Callers that expect replies to their queries.
     Replies(Completer),
+    /// A remote client, which sends again whatever gets no reply.
+    Port(PortReply),
     /// The replica's own read barrier.
     Barrier(ReplySender),
     View(Box<dyn ViewSender>),
@@ -78,6 +81,7 @@ impl Reader {
     pub(crate) fn is_closed(&self) -> bool {
         match self {
             Self::Replies(callers) => callers.gone() == callers.callers(),
+            Self::Port(reply) => reply.is_closed(),
             Self::Barrier(sender) => sender.is_closed(),
             Self::View(sender) => sender.is_gone(),
         }
@@ -86,6 +90,7 @@ impl Reader {
     pub(crate) fn fail(self, failure: Failure) {
         match self {
             Self::Replies(callers) => callers.fail(failure),
+            Self::Port(reply) => reply.send(Err(failure)),
             Self::Barrier(sender) => drop(sender.send(Err(failure))),
             Self::View(sender) => sender.deliver(Err(failure)),
         }

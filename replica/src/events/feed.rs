@@ -47,16 +47,20 @@ impl EventPage {
         self.runs.iter().map(Bytes::len).sum()
     }
 
-    /// Appends the era, and the records or else the place.
-    pub fn encode(&self, out: &mut BytesMut) {
+    /// The encoded events, which follow the [header](EventPage::encode_header).
+    pub fn runs(&self) -> impl Iterator<Item = &Bytes> {
+        self.runs.iter()
+    }
+
+    /// Appends the era, and the place unless there are events.
+    pub fn encode_header(&self, out: &mut BytesMut) {
         out.put_u64_le(self.last.era);
-        self.runs.iter().for_each(|records| out.put_slice(records));
         if self.runs.is_empty() {
             self.last.place.put(out);
         }
     }
 
-    /// The inverse of [`EventPage::encode`].
+    /// Decodes a header and the runs after it.
     #[must_use]
     pub fn decode(mut bytes: Bytes) -> Option<Self> {
         let era = bytes.try_get_u64_le().ok()?;

@@ -127,7 +127,8 @@ fn quiet_feed_resumes_after_many_topics() {
 #[test]
 fn empty_page_round_trips() {
     let (page, mut bytes) = (EventPage::empty(Position::after(Slot(5))), BytesMut::new());
-    page.encode(&mut bytes);
+    page.encode_header(&mut bytes);
+    page.runs().for_each(|run| bytes.extend_from_slice(run));
     assert_eq!(EventPage::decode(bytes.freeze()), Some(page));
 }
 

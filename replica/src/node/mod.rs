@@ -197,7 +197,7 @@ impl Node {
     ///
     /// If you poll with this method, you must still run an iteration every few microseconds,
     /// because the transport may only check its sockets then. Only block after an iteration that
-    /// was not busy.
+    /// was not busy, or if [`Node::is_finished`].
     #[inline]
     pub fn has_work(&mut self) -> bool {
         let Parts { links, env, checkpoints, .. } = &mut self.parts;
@@ -215,12 +215,25 @@ impl Node {
         self.has_found_input || links.has_events() || checkpoints.worker().has_results()
     }
 
+    /// Whether the last iteration, although it was busy, has left nothing for another to do.
+    pub fn is_finished(&mut self) -> bool {
+        // The transport checks for its own events when it parks.
+        let Parts { metrics, env, links, checkpoints, .. } = &mut self.parts;
+        self.is_settled
+            && !metrics.is_report_due(env.now(), false)
+            && !env.shared.stopping.load(Ordering::Relaxed)
+            && !env.shared.has_requests()
+            && !links.is_identification_due()
+            && !links.find_input()
+            && !checkpoints.worker().has_results()
+    }
+
     /// Takes `client`'s proposals for the next iteration, and gives it the outcomes since the last
     /// call. Returns whether it has any outcomes.
     #[inline]
     pub fn exchange(&mut self, client: &mut LocalClient) -> bool {
         let Parts { inbox, env, clients, application, .. } = &mut self.parts;
-        application.on_front_end_call(env.now());
+        application.on_front_end_call();
         let callers = &mut clients.sessions.callers;
         if client.has_proposals() {
             self.is_settled = false;
@@ -268,6 +281,7 @@ impl Node {
         counters.steps += 1;
         let has_proposals = self.parts.inbox.date(clock.now);
         self.parts.application.renew_budget(counters.commands_applied);
+        self.parts.application.on_turn(clock.now);
         self.parts.clients.reads.renew_budget();
 
         let has_found_input = std::mem::take(&mut self.has_found_input);

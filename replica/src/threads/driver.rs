@@ -99,6 +99,11 @@ pub trait Replicas: Send + 'static {
         true
     }
 
+    /// See [`crate::Node::is_finished`].
+    fn is_finished(&mut self) -> bool {
+        false
+    }
+
     /// Whether [`Replicas::next_task`] may return a task.
     fn has_task(&mut self) -> bool {
         true
@@ -321,15 +326,18 @@ impl<R: Replicas> Shared<R> {
             // The front end runs after the iteration, so that it can write these tasks' replies.
             let mut is_due = service.as_mut().is_some_and(|service| service.poll(replicas));
             if !is_due {
-                match &mut spin {
-                    None => {}
-                    Some(spin) if turn.busy => spin.on_work(clock.now),
-                    Some(spin) => {
-                        if !spin.continues(clock.now) {
-                            service.iter_mut().for_each(|service| service.front_end.on_idle());
-                            replicas.park(self.until(turn), &|| false);
-                            continue;
-                        }
+                if let Some(spin) = &mut spin {
+                    let is_idle = if turn.busy {
+                        spin.on_work(clock.now);
+                        !spin.has_credit() && replicas.is_finished()
+                    } else {
+                        true
+                    };
+                    if is_idle && !spin.continues(clock.now) {
+                        held = self.park(held, standby, service.as_mut(), turn);
+                        continue;
+                    }
+                    if is_idle {
                         // The client or peer that we are waiting for may need this core.
                         std::thread::yield_now();
                     }
@@ -341,8 +349,35 @@ impl<R: Replicas> Shared<R> {
 
             if is_due && let Some(service) = &mut service {
                 held = self.run_front_end(held, standby, service);
-                spin.iter_mut().for_each(|spin| spin.on_work(clock.now));
+                let Some((spin, replicas)) = spin.as_mut().zip(held.as_mut()) else { continue };
+                spin.on_work(clock.now);
+                // The pass may only have sent replies.
+                if !spin.has_credit()
+                    && replicas.is_finished()
+                    && !service.poll(replicas)
+                    && !spin.continues(clock.now)
+                {
+                    held = self.park(held, standby, Some(service), turn);
+                }
             }
+        }
+    }
+
+    /// Blocks until the next iteration is due. If it is the front end's input that ends the wait,
+    /// its pass comes first, since the iteration would have nothing to do without it.
+    fn park<'a>(
+        &'a self,
+        mut held: MutexGuard<'a, Option<R>>,
+        standby: &Thread,
+        mut service: Option<&mut Service>,
+        turn: Turn,
+    ) -> MutexGuard<'a, Option<R>> {
+        let Some(replicas) = held.as_mut() else { return held };
+        service.iter_mut().for_each(|service| service.front_end.on_idle());
+        replicas.park(self.until(turn), &|| false);
+        match service.take_if(|service| service.poll(replicas)) {
+            Some(service) => self.run_front_end(held, standby, service),
+            None => held,
         }
     }
 

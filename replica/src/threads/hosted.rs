@@ -90,6 +90,10 @@ impl Replicas for Hosted {
         self.node.has_work()
     }
 
+    fn is_finished(&mut self) -> bool {
+        self.node.is_finished()
+    }
+
     #[inline]
     fn has_task(&mut self) -> bool {
         self.node.has_task()

@@ -14,14 +14,6 @@ use bytes::BytesMut;
 use quorate::front_end::Commands;
 use quorate_store::{Command, OwnedArgs, SubscriptionKind};
 
-/// A connection moves to the replica's thread after this many consecutive batches of store commands
-/// (a streak). Moving costs about as much as it saves on one batch.
-pub(crate) const STREAK_MIN: u8 = 8;
-/// The largest batch that still counts towards a streak. Receiving and copying a larger one takes
-/// much longer than a thread switch, so it is better done on another thread while the replica's
-/// thread keeps working.
-const STREAK_BYTES_MAX: usize = 256 << 10;
-
 /// A batch ends once its local replies reach this size.
 const LOCAL_BYTES_MAX: usize = 64 << 10;
 
@@ -80,8 +72,6 @@ pub(crate) struct RequestBatch {
     pub(crate) arguments: usize,
     /// The number of errors among the local replies.
     pub(crate) errors: u64,
-    /// The number of consecutive batches that contained only store commands.
-    pub(crate) streak: u8,
 }
 
 impl ReplySource {
@@ -113,23 +103,6 @@ impl RequestBatch {
             || self.locals.len() >= LOCAL_BYTES_MAX
     }
 
-    /// Whether the connection should run on the replica's thread.
-    pub(crate) fn has_streak(&self) -> bool {
-        self.streak >= STREAK_MIN
-    }
-
-    /// Counts this batch of store commands towards the streak. A large batch resets the streak
-    /// instead.
-    pub(crate) fn extend_streak(&mut self) {
-        let is_short = self.large.is_none() && self.commands.len() <= STREAK_BYTES_MAX;
-        self.streak = if is_short { self.streak.saturating_add(1) } else { 0 };
-    }
-
-    /// Resets the streak. Returns whether the connection has to leave the replica's thread.
-    pub(crate) fn end_streak(&mut self) -> bool {
-        std::mem::take(&mut self.streak) >= STREAK_MIN
-    }
-
     pub(crate) fn push_command(&mut self, source: ReplySource, command: &Command<'_>) {
         self.sources.push(source);
         self.count += 1;
@@ -153,8 +126,8 @@ impl RequestBatch {
         }
     }
 
-    /// Empties the batch but keeps its allocations and the streak, which spans batches. `large` is
-    /// not cleared here, because the connection takes it.
+    /// Empties the batch but keeps its allocations. `large` is not cleared here, because the
+    /// connection takes it.
     pub(crate) fn clear(&mut self) {
         self.commands.clear();
         self.locals.clear();

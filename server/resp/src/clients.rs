@@ -7,11 +7,11 @@
 use crate::users::User;
 use crate::wire::writer::Protocol;
 use parking_lot::{Mutex, MutexGuard};
+use quorate::sockets::Place;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
-use tokio::task::AbortHandle;
 
 /// All open connections.
 #[derive(Debug, Default)]
@@ -27,8 +27,8 @@ pub(crate) struct Client {
     pub(crate) peer: Option<SocketAddr>,
     /// The replica's own address, if the connection uses TCP.
     pub(crate) local: OnceLock<SocketAddr>,
-    /// The task that serves the connection.
-    pub(crate) task: OnceLock<AbortHandle>,
+    /// Its standing on the port, unless it runs without one.
+    pub(crate) place: OnceLock<Place>,
     state: Mutex<State>,
 }
 
@@ -82,13 +82,6 @@ impl Client {
         self.state.lock()
     }
 
-    /// Aborts the task that serves this connection.
-    pub(crate) fn abort(&self) {
-        if let Some(task) = self.task.get() {
-            task.abort();
-        }
-    }
-
     /// Formats this connection's line in `CLIENT LIST`.
     pub(crate) fn line(&self) -> String {
         let state = self.state();
@@ -128,7 +121,7 @@ impl Clients {
             since: Instant::now(),
             peer,
             local: OnceLock::new(),
-            task: OnceLock::new(),
+            place: OnceLock::new(),
             state: Mutex::new(State { queued: -1, user: user.into(), ..State::default() }),
         });
         self.lock().insert(id, Arc::clone(&client));
@@ -173,6 +166,6 @@ impl Clients {
     /// take effect.
     pub(crate) fn kill(&self, client: &Client) {
         self.remove(client.id);
-        client.abort();
+        client.place.get().inspect(|place| place.close());
     }
 }

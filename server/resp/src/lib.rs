@@ -44,7 +44,7 @@ pub use backend::{
 pub use commands::sentinel::announce_leader;
 pub use connection::Connection;
 pub use connection::handshake::TLS_REQUIRED;
-pub use connection::listener::{Duplex, StreamListener, serve};
+pub use connection::listener::serve;
 pub use hard_limits::HardLimitErrors;
 pub use memory::BufferScale;
 pub use quorate::front_end::Commands;

@@ -19,14 +19,13 @@ use crate::wire::parser::{Parser, ParserLimits};
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
 use quorate::HostPort;
-use quorate::sockets::{Arrival, Connection, Listener};
+use quorate::sockets::{Entrance, Limits, Listener, Visitor};
 use quorate_store::{Args, glob};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 const LIMITS: ParserLimits = ParserLimits { max_bulk_bytes: 1 << 10, max_request_bytes: 2 << 10 };
@@ -64,32 +63,20 @@ fn sentinel_address(client_address: &str, offset: u16) -> Option<String> {
 impl<B: Backend> SentinelPort<B> {
     /// Accepts connections for as long as the future is polled, and spawns a tokio task for each.
     pub async fn serve(self, listener: Listener) {
-        let port = Arc::new(self);
-        let mut tasks: VecDeque<JoinHandle<io::Result<()>>> = VecDeque::new();
-        for id in 1..i64::MAX {
-            let arrival = listener.accept().await;
-            tasks.retain(|task| !task.is_finished());
-            let stream = match arrival {
-                Arrival::Admitted(stream, _) => stream,
-                Arrival::Refused(socket) => {
-                    let evict = || tasks.pop_front().inspect(JoinHandle::abort).is_some();
-                    let Ok((stream, _)) = listener.make_room(socket, evict).await else { continue };
-                    stream
-                }
-            };
-            if tasks.len() >= port.connections_max
-                && let Some(oldest) = tasks.pop_front()
-            {
-                oldest.abort();
-                // The file descriptor is only released once the task has exited.
-                let _ = oldest.await;
-            }
-            tasks.push_back(tokio::spawn(Arc::clone(&port).serve_client(stream, id)));
-        }
+        let (connections_max, has_login_timeout) = (self.connections_max, false);
+        let limits = Limits { connections_max, pending_max: connections_max, has_login_timeout };
+        let (port, mut id) = (Arc::new(self), 0);
+        let serve = |visitor| {
+            id += 1;
+            let served = Arc::clone(&port).serve_client(visitor, id);
+            async { drop(served.await) }
+        };
+        Entrance::new(listener, limits).run(serve, |_, _| async {}).await;
     }
 
-    async fn serve_client(self: Arc<Self>, stream: Connection, id: i64) -> io::Result<()> {
-        let mut stream = handshake::accept(stream, &self.settings, &self.statistics).await?;
+    async fn serve_client(self: Arc<Self>, visitor: Visitor, id: i64) -> io::Result<()> {
+        let Visitor { stream, peer, .. } = visitor;
+        let mut stream = handshake::accept(stream, peer, &self.settings, &self.statistics).await?;
         let mut client = Client {
             id,
             protocol: Protocol::Resp2,

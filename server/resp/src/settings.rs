@@ -3,7 +3,7 @@
 
 use crate::users::Users;
 use crate::wire::parser::ParserLimits;
-use quorate::sockets::EventLoop;
+use quorate::sockets::Limits;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,10 +33,17 @@ pub struct Settings {
     pub sentinel_name: String,
     /// TLS; `None` for plaintext only.
     pub tls: Option<Tls>,
-    /// If set, TCP connections move to this event loop while they send only store commands.
-    pub event_loop: Option<Arc<EventLoop>>,
     /// What `CONFIG SET loglevel` changes; `None` if the process has no log.
     pub log_filter: Option<Arc<dyn LogFilter>>,
+}
+
+impl Settings {
+    /// The limits on the client port's connections.
+    #[must_use]
+    pub fn limits(&self) -> Limits {
+        let connections_max = self.max_clients;
+        Limits { connections_max, pending_max: connections_max, has_login_timeout: true }
+    }
 }
 
 impl Default for Settings {
@@ -53,7 +60,6 @@ impl Default for Settings {
             allows_scripts: true,
             sentinel_name: "mymaster".into(),
             tls: None,
-            event_loop: None,
             log_filter: None,
         }
     }

@@ -9,7 +9,6 @@ use crate::hard_limits::HardLimitErrors;
 use crate::memory::{BufferScale, ClientMemory};
 use crate::scripts::Forecast;
 use crate::slow_log::SlowLog;
-use quorate::sockets::PendingLogins;
 use quorate::sockets::{Culprit, LockoutDetector};
 use quorate::status::Problem;
 use std::sync::Arc;
@@ -50,8 +49,6 @@ pub struct Statistics {
     pub(crate) slow_log: SlowLog,
     pub(crate) clients: Clients,
     pub(crate) forecast: Forecast,
-    /// The connections that require a login but have not authenticated yet.
-    pub(crate) pending_logins: PendingLogins,
     pub(crate) memory: Arc<ClientMemory>,
     /// The commands that recently exceeded a hard limit.
     pub hard_limits: HardLimitErrors,
@@ -164,7 +161,6 @@ impl Statistics {
             slow_log: SlowLog::default(),
             clients: Clients::default(),
             forecast: Forecast::default(),
-            pending_logins: PendingLogins::default(),
             memory: Arc::new(ClientMemory::new(scale)),
             hard_limits: HardLimitErrors::default(),
             login_warned: AtomicU64::new(0),

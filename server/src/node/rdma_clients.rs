@@ -3,28 +3,11 @@
 use crate::config::ClientConfig;
 use anyhow::{Context as _, Result, ensure};
 use quorate::sockets::Port;
-use quorate_resp::{Duplex, StreamListener};
-use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
+use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions};
 use quorate_transport_rdma::verbs::Library;
-use std::io;
-use std::net::SocketAddr;
-use std::task::{Context, Poll, ready};
-
-struct RdmaListener(Acceptor);
-
-impl StreamListener for RdmaListener {
-    fn poll_accept(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<io::Result<(Box<dyn Duplex>, SocketAddr)>> {
-        let stream = ready!(self.0.poll_accept(context));
-        let peer = stream.peer_addr().ok_or(io::ErrorKind::NotConnected)?;
-        Poll::Ready(Ok((Box::new(TokioStream::new(stream, None)?), peer)))
-    }
-}
 
 /// Listens on the first IP address of `address`.
-pub(crate) fn listen(address: &str, config: &ClientConfig) -> Result<Box<dyn StreamListener>> {
+pub(crate) fn listen(address: &str, config: &ClientConfig) -> Result<Acceptor> {
     let options = EndpointOptions {
         registered_bytes_max: config.rdma_memory_max,
         descriptors_max: Port::Clients.descriptor_ceiling(),
@@ -42,6 +25,5 @@ pub(crate) fn listen(address: &str, config: &ClientConfig) -> Result<Box<dyn Str
         "the host name in client.listen_rdma does not resolve to any address; check its spelling \
          and DNS",
     )?;
-    let acceptor = Endpoint::start(&Library::load()?, options)?.listen(address)?;
-    Ok(Box::new(RdmaListener(acceptor)))
+    Ok(Endpoint::start(&Library::load()?, options)?.listen(address)?)
 }

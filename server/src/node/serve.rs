@@ -14,8 +14,8 @@ use crate::node::health::Health;
 use crate::random;
 use anyhow::Result;
 use credentials::check_exposure;
-use ports::{listen_as_sentinel, listen_over_rdma, raise_descriptor_limit};
-use quorate::sockets::{ClientThreads, EventLoop};
+use ports::{listen_as_sentinel, listen_for_clients, raise_descriptor_limit};
+use quorate::sockets::ClientThreads;
 use quorate::{BytesMut, NodeId, sockets};
 use quorate_resp as resp;
 use quorate_resp::pubsub::{self, Broker};
@@ -54,9 +54,7 @@ pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
 async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> Result<()> {
     let is_starting = Arc::new(AtomicBool::new(true));
     let stop_requested = watch_for_stop_request(stop_with_stdin, Arc::clone(&is_starting))?;
-    let new_event_loop = || EventLoop::new(tokio::runtime::Handle::current());
-    let event_loop = threads.uses_replica_thread.then(new_event_loop).transpose()?;
-    let settings = Arc::new(front_end_settings(config, event_loop)?);
+    let settings = Arc::new(front_end_settings(config)?);
     let (publisher, dispatcher) = pubsub::new(config.limits.scale());
     let broker = publisher.broker();
     tokio::spawn(dispatcher.run());
@@ -67,8 +65,11 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
     let statistics = Arc::new(statistics);
     sockets::set_buffer_pool_bytes(memory::socket_pool_bytes(config.limits.scale()));
     let sentinel = listen_as_sentinel(config)?;
-    let streams = listen_over_rdma(&config.client)?;
-    let (listener, replica, health) = start(config, &settings, publisher, &statistics).await?;
+    // The ports come first, because a replica that can't serve clients must not join its cluster.
+    let (entrance, address) = listen_for_clients(config, settings.limits())?;
+    let loops = threads::start_loops(config, threads)?;
+    let (replica, health) =
+        start(config, &settings, (&loops, address), publisher, &statistics).await?;
     is_starting.store(false, Ordering::Release);
 
     let handle = replica.handle();
@@ -102,7 +103,9 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
         notify_supervisor(NotifyState::Stopping);
     };
     notify_supervisor(NotifyState::Ready);
-    resp::serve(listener, streams, backend, settings, statistics, shutdown).await;
+    let entrance = entrance.with_loops(Arc::clone(&loops));
+    resp::serve(entrance, backend, settings, statistics, shutdown).await;
+    loops.stop();
 
     tracing::info!("stopping");
     let timeout = config.timers.stop_timeout.unwrap_or_default().max(STOP_TIMEOUT);

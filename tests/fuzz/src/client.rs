@@ -97,6 +97,7 @@ pub fn client_replies(data: &[u8]) {
 
 fn welcome() -> ReplicaMessage {
     let mut welcome = ReplicaMessage::Welcome {
+        shard: 0,
         version: 4,
         node: NodeId(1),
         leader: Some(NodeId(1)),

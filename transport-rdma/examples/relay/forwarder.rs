@@ -16,7 +16,7 @@ pub(crate) async fn forward(listener: TcpListener, endpoint: Endpoint, target: S
 async fn relay(mut socket: TcpStream, endpoint: Endpoint, to: SocketAddr) -> std::io::Result<u64> {
     socket.set_nodelay(true)?;
     let stream = endpoint.connect(None, to, &[], Duration::from_secs(1)).await?;
-    let (mut replies, mut requests) = tokio::io::split(TokioStream::new(stream, None)?);
+    let (mut replies, mut requests) = tokio::io::split(TokioStream::new(stream)?);
     let (mut reader, mut writer) = socket.split();
     tokio::select! {
         ended = tokio::io::copy(&mut reader, &mut requests) => ended,

@@ -1,7 +1,6 @@
 //! [`TokioStream`]: a [`Stream`] for tokio.
 
-use super::connection::Connection;
-use super::{Poller, Stream};
+use super::Stream;
 use parking_lot::Mutex;
 use quorate_ffi::verbs::CompletionChannel;
 use std::io::{self, IoSlice, Write};
@@ -32,43 +31,29 @@ impl Wake for Tasks {
 /// bytes, and the peer sees EOF when you drop the stream.
 #[derive(Debug)]
 pub struct TokioStream {
-    /// These two are declared before `stream`, so that they are dropped first and the endpoint's
-    /// thread is the one that frees the channel and the connection.
+    /// Declared before `stream`, so that it is dropped first and the endpoint's thread is the one
+    /// that frees the channel.
     channel: AsyncFd<CompletionChannel>,
-    polled: Option<Polled>,
     stream: Stream,
     tasks: Arc<Tasks>,
 }
 
-/// A stream's membership in a [`Poller`].
-#[derive(Debug)]
-struct Polled(Arc<Poller>, Arc<Mutex<Connection>>);
-
-impl Drop for Polled {
-    fn drop(&mut self) {
-        self.0.forget(&self.1);
-    }
-}
-
 impl TokioStream {
-    /// Registers `stream` with the current runtime. If you pass a `poller`, it busy-polls the
-    /// stream for a while after each read or write, which avoids being woken through the file
-    /// descriptor.
+    /// Registers `stream` with the current runtime.
     ///
     /// # Errors
     /// Fails if the runtime cannot register the file descriptor.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
-    pub fn new(mut stream: Stream, poller: Option<Arc<Poller>>) -> io::Result<Self> {
+    pub fn new(stream: Stream) -> io::Result<Self> {
         // The replacement for this deprecated call is unsafe. Its requirement does hold here, since
         // the channel owns its file descriptor.
         #[allow(deprecated, reason = "this crate forbids unsafe code")]
         let channel = AsyncFd::with_interest(stream.channel.clone(), Interest::READABLE)?;
         let tasks = Arc::<Tasks>::default();
         stream.set_waker(Arc::clone(&tasks).into());
-        let polled = poller.map(|poller| Polled(poller, Arc::clone(&stream.connection)));
-        Ok(Self { channel, polled, stream, tasks })
+        Ok(Self { channel, stream, tasks })
     }
 
     /// Takes the stream out of the runtime.
@@ -90,7 +75,6 @@ impl TokioStream {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
                     self.tasks.0.lock()[task] = None;
-                    self.polled.iter().for_each(|polled| polled.0.note_activity());
                     return Poll::Ready(result);
                 }
             }
@@ -108,20 +92,7 @@ impl AsyncRead for TokioStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(Polled(poller, connection)) = &self.polled
-            && poller.watch(connection, context.waker())
-        {
-            return Poll::Pending;
-        }
-
-        let count = ready!(self.poll(READER, context, |stream| {
-            // Only what has arrived is zeroed first, however large the buffer is.
-            stream.connection.lock().read(buffer.remaining(), |memory, range| {
-                memory.copy_out(range.start, buffer.initialize_unfilled_to(range.len()));
-            })
-        }))?;
-        buffer.advance(count);
-        Poll::Ready(Ok(()))
+        self.poll(READER, context, |stream| stream.append_to(buffer)).map_ok(drop)
     }
 }
 
@@ -151,6 +122,6 @@ impl AsyncWrite for TokioStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll(WRITER, context, Stream::deliver)
+        self.poll(WRITER, context, |stream| stream.deliver())
     }
 }

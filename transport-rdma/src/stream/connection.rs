@@ -149,6 +149,11 @@ impl Connection {
         self.is_ready(Interest::Read)
     }
 
+    /// See [`super::Stream::expect_input`].
+    pub(super) fn expect_input(&mut self) -> bool {
+        self.wait_for(Interest::Read).inspect(|()| self.settle()).is_ok()
+    }
+
     /// See [`super::Stream::poll`].
     pub(super) fn poll(&mut self, will_poll_again: bool) {
         self.is_polled = will_poll_again;

@@ -12,8 +12,6 @@ mod asynchronous;
 mod buffers;
 mod connection;
 mod endpoint;
-#[cfg(feature = "tokio")]
-mod poller;
 pub(crate) mod probe;
 pub mod protocol;
 mod send_ring;
@@ -23,11 +21,9 @@ mod supervisor;
 pub use asynchronous::TokioStream;
 pub use buffers::StreamOptions;
 pub use endpoint::{Acceptor, Connecting, Endpoint, EndpointOptions, REGISTERED_BYTES_MAX};
-#[cfg(feature = "tokio")]
-pub use poller::Poller;
 
 use buffers::Buffers;
-use bytes::BytesMut;
+use bytes::BufMut;
 use connection::Connection;
 use parking_lot::Mutex;
 use protocol::Violation;
@@ -128,24 +124,39 @@ impl Stream {
     }
 
     /// Sets the waker that reports any progress which the file descriptor does not signal.
-    pub fn set_waker(&mut self, waker: Waker) {
+    pub fn set_waker(&self, waker: Waker) {
         self.connection.lock().set_waker(waker);
     }
 
     /// Whether a read would return without blocking. This makes no system call unless another call
     /// is waiting.
-    pub fn has_input(&mut self) -> bool {
+    #[must_use]
+    pub fn has_input(&self) -> bool {
         self.connection.lock().has_input()
     }
 
-    /// Like a read, but appends all that has arrived to `into`, without zeroing that first.
+    /// Like [`Stream::has_input`], but if there is none, the descriptor or the waker will signal it.
+    #[must_use]
+    pub fn expect_input(&self) -> bool {
+        self.connection.lock().expect_input()
+    }
+
+    /// Like a read, but appends to the next chunk of `into`, without zeroing that first.
     ///
     /// # Errors
     /// Those of a read.
-    pub fn append_to(&mut self, into: &mut BytesMut) -> io::Result<usize> {
-        let mut connection = self.connection.lock();
-        connection
-            .read(usize::MAX, |memory, range| memory.append_out(range.start, range.len(), into))
+    pub fn append_to(&self, into: &mut impl BufMut) -> io::Result<usize> {
+        self.connection.lock().read(into.chunk_mut().len(), |memory, range| {
+            memory.append_out(range.start, range.len(), into);
+        })
+    }
+
+    /// Like a vectored write, but for a shared stream.
+    ///
+    /// # Errors
+    /// Those of a write.
+    pub fn send(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.connection.lock().write(pieces)
     }
 
     /// Wakes any calls that can now proceed. As long as the caller promises that it
@@ -158,7 +169,7 @@ impl Stream {
     ///
     /// # Errors
     /// Returns `WouldBlock` until then, or the reason why the stream closed.
-    pub fn deliver(&mut self) -> io::Result<()> {
+    pub fn deliver(&self) -> io::Result<()> {
         self.connection.lock().deliver()
     }
 }
@@ -177,7 +188,7 @@ impl Write for Stream {
     }
 
     fn write_vectored(&mut self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.connection.lock().write(pieces)
+        self.send(pieces)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -56,7 +56,7 @@ pub(crate) fn run(library: &Library, name: &str) -> io::Result<()> {
 fn pass(from: &mut Stream, to: &mut Stream) -> io::Result<()> {
     retry_while_blocked(|| {
         // The reader must announce its buffer first.
-        to.has_input();
+        let _ = to.has_input();
         from.write(MESSAGE)
     })?;
 

@@ -65,7 +65,7 @@ struct Party {
 }
 
 impl Party {
-    fn new(mut stream: Stream) -> Self {
+    fn new(stream: Stream) -> Self {
         let woken = Arc::<Woken>::default();
         stream.set_waker(Arc::clone(&woken).into());
         Self { stream, woken, may_read: true, may_write: true, written: 0, received: Vec::new() }

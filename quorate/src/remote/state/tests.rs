@@ -98,6 +98,7 @@ impl Tested {
         let members = (1..=3).map(|node| (NodeId(node), String::new())).collect();
         let welcome = ReplicaMessage::Welcome {
             version: VERSIONS.newest,
+            shard: 0,
             node: NodeId(node),
             leader: Some(NodeId(leader)),
             command_bytes_max: 1 << 20,

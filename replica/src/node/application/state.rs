@@ -75,6 +75,7 @@ pub(crate) struct Application {
     part_applied_at: Option<Nanos>,
     /// When the current front-end call began, if any. It may delay the start of tasks.
     unattended_since: Option<Nanos>,
+    is_in_front_end: bool,
     /// The task's position within its value.
     position: Position,
     capabilities: Capabilities,
@@ -119,6 +120,7 @@ impl Application {
                 is_durable,
             })),
             part_applied_at: None,
+            is_in_front_end: false,
             unattended_since: None,
             capabilities,
             replay: VecDeque::new(),
@@ -181,12 +183,20 @@ impl Application {
     }
 
     /// A front end is about to run on the replica's thread, and no task starts until it returns.
-    pub(crate) fn on_front_end_call(&mut self, now: Nanos) {
-        self.unattended_since.get_or_insert(now);
+    pub(crate) fn on_front_end_call(&mut self) {
+        self.is_in_front_end = true;
+    }
+
+    /// The first iteration during a front end's call is the first that knows the time.
+    #[inline]
+    pub(crate) fn on_turn(&mut self, now: Nanos) {
+        if self.is_in_front_end {
+            self.unattended_since.get_or_insert(now);
+        }
     }
 
     pub(crate) fn on_front_end_return(&mut self) {
-        self.unattended_since = None;
+        (self.is_in_front_end, self.unattended_since) = (false, None);
     }
 
     /// Whether no task is running, which is also the case after a failure.

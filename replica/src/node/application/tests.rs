@@ -65,8 +65,9 @@ fn a_failed_state_machine_is_dropped_and_cannot_lead() {
 #[test]
 fn a_slow_front_end_is_timed_from_its_first_call() {
     let mut application = application();
-    application.on_front_end_call(seconds(1));
-    application.on_front_end_call(seconds(2));
+    application.on_front_end_call();
+    application.on_turn(seconds(1));
+    application.on_turn(seconds(2));
     assert_eq!(application.problem(None, seconds(3)), Some(Problem::FrontEndSlow { seconds: 2 }));
 
     application.on_front_end_return();

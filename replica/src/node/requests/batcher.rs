@@ -234,15 +234,14 @@ impl Batcher {
                         }
                     }
                 }
-                Source::Proxy => {
-                    while let Some((group, count)) = proxy.next_due()
-                        && self.has_room(group.len(), bytes_max)
-                    {
-                        self.put(&group);
-                        proxy.on_sent();
-                        commands += u64::from(count);
+                Source::Proxy => proxy.send_due(|group| {
+                    let has_room = self.has_room(group.bytes.len(), bytes_max);
+                    if has_room {
+                        self.put(&group.bytes);
+                        commands += u64::from(group.count);
                     }
-                }
+                    has_room
+                }),
             }
         }
         (self.finish(), commands)

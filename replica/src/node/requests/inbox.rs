@@ -1,12 +1,13 @@
 //! [`Inbox`] holds each request from its arrival until the replica has capacity for it.
 //!
-//! All admission control happens here. `Handle`, `Leadership` and `LocalClient` are just different
-//! ways to build a request, and both the Redis front end and the port for remote clients use a
-//! `Handle`. A request that fails here has had no effect, so it always fails as `Rejected`.
+//! All admission control happens here. `Handle`, `Leadership`, `LocalClient` and `PortClient` are
+//! just different ways to build a request. A request that fails here has had no effect, so it
+//! always fails as `Rejected`.
 
 use crate::client::batches::CallerBatch;
 use crate::client::callers::Callers;
 use crate::client::completion::Completer;
+use crate::client::group::GroupKind;
 use crate::client::local_client::LocalClient;
 use crate::client::operations::{Init, Operation};
 use crate::client::outcome::Reason;
@@ -14,10 +15,10 @@ use crate::client::quota::Quota;
 use crate::client::request::{BatchKey, Body, ReadKey, Request};
 use crate::client::shared::Shared;
 use crate::identity::unnamed::UNVERSIONED_ACTIVATION;
-use crate::node::requests::sessions::{Expiry, Sessions, is_renewal, parse_group};
+use crate::node::requests::sessions::{Expiry, Sessions};
 use crate::state::guard::guard;
 use crate::state::state_machine::CommandFilter;
-use quorate_consensus::batch::{CONTROL_SESSION, take_item};
+use quorate_consensus::batch::take_item;
 use quorate_consensus::{Ballot, Nanos};
 use std::collections::VecDeque;
 
@@ -34,6 +35,7 @@ pub(crate) struct Inbox {
     /// An empty queue, which we swap for the callers' batches so that neither side allocates.
     spare: VecDeque<CallerBatch<BatchKey, Completer>>,
     spare_reads: VecDeque<CallerBatch<ReadKey, Completer>>,
+    spare_others: Vec<Request>,
 }
 
 /// The parts of the replica's state that affect admission.
@@ -75,11 +77,10 @@ impl Conditions<'_> {
                     return Some(Reason::LeadershipEnded);
                 }
             }
-            Body::Group { bytes, .. } => {
-                let Some(group) = parse_group(bytes) else { return Some(Reason::Malformed) };
-                let mut rest = group.commands;
+            Body::Group { group, .. } => {
+                let mut rest = group.items();
                 let mut commands = std::iter::from_fn(|| take_item(&mut rest));
-                if group.header.session != CONTROL_SESSION
+                if group.kind == GroupKind::Commands
                     && (self.privileged.is_some() || self.is_unversioned)
                     && guard(|| commands.any(|it| self.is_privileged(it))).unwrap_or(true)
                 {
@@ -138,7 +139,9 @@ impl Inbox {
     pub(crate) fn push(&mut self, mut request: Request, now: Nanos) {
         request.terms.arrived_at = now;
         match &request.body {
-            Body::Group { bytes, .. } if is_renewal(bytes) => self.writes.push_front(request),
+            Body::Group { group, .. } if group.kind == GroupKind::Renewal => {
+                self.writes.push_front(request)
+            }
             Body::Proposal(_) | Body::Group { .. } => self.writes.push_back(request),
             Body::Read { .. } | Body::Operation(_) => self.others.push_back(request),
         }
@@ -149,7 +152,9 @@ impl Inbox {
     pub(crate) fn take_shared(&mut self, shared: &Shared, now: Nanos) {
         // Take the others first. A caller's command is then never picked up later than a request
         // that it makes afterwards.
-        let others = shared.requests.len();
+        if !shared.requests.is_empty() {
+            shared.requests.take(&mut self.spare_others);
+        }
         if !shared.reads.is_empty() {
             shared.reads.take(&mut self.spare_reads);
         }
@@ -162,8 +167,10 @@ impl Inbox {
         while let Some(batch) = self.spare_reads.pop_front() {
             self.push(batch.into(), now);
         }
-        for request in (0..others).map_while(|_| shared.requests.pop()) {
-            self.push(request, now);
+        if !self.spare_others.is_empty() {
+            let mut others = std::mem::take(&mut self.spare_others);
+            others.drain(..).for_each(|request| self.push(request, now));
+            self.spare_others = others;
         }
     }
 

@@ -18,7 +18,7 @@
 //! admission control.
 
 use crate::client::completion::{Completer, Relay};
-use crate::client::outcome::{Failure, Reason};
+use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::request::{Queries, Terms};
 use crate::client::view::{Reader, View};
 use crate::node::requests::sessions::Expiry;
@@ -121,7 +121,7 @@ impl ReadTask {
             }
 
             match read.queries.reply {
-                Reader::Replies(_) => {
+                Reader::Replies(_) | Reader::Port(_) => {
                     let end = (self.began + SLICE).min(read.terms.deadline());
                     let is_whole = !read.queries.are_separate;
                     let mut may_continue = || is_whole || clock().is_none_or(|now| now < end);
@@ -152,6 +152,10 @@ impl ReadTask {
             (Reader::Replies(callers), None) => {
                 self.reply_bytes += replies.len();
                 self.relay = callers.reply(replies, slot);
+            }
+            (Reader::Port(reply), None) => {
+                self.reply_bytes += replies.len();
+                reply.send(Ok((slot, GroupOutcome::Applied(replies))));
             }
             (Reader::Barrier(_) | Reader::View(_), None) => unreachable!("they have no queries"),
         }

@@ -76,7 +76,7 @@ impl Commits {
 impl Metrics {
     /// Whether an iteration at `now` publishes the status.
     #[inline]
-    fn is_report_due(&self, now: Nanos, busy: bool) -> bool {
+    pub(crate) fn is_report_due(&self, now: Nanos, busy: bool) -> bool {
         let age_max = if busy { REPORT_AGE_MAX } else { REPORT_INTERVAL };
         now.since(self.reported_at) >= age_max
             || self.counters.steps <= 1

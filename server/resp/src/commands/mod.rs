@@ -71,11 +71,6 @@ impl Parser {
             Parser::ScriptLoad => scripts::parse_load(args, buffer),
         }
     }
-
-    /// Whether such a request always completes without blocking on its keys.
-    pub(crate) fn is_short(self) -> bool {
-        !matches!(self, Parser::Call(Operation { timeout: Some(_), .. }))
-    }
 }
 
 /// Commands that the front end answers without the store.

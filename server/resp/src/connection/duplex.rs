@@ -104,22 +104,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         Self { stream, input, output, large_values, has_more_input: false, has_ended: false }
     }
 
-    /// Swaps the stream for one of another type, keeping the buffers.
-    pub(super) fn convert<T>(
-        self,
-        convert: impl FnOnce(S) -> io::Result<T>,
-    ) -> io::Result<Duplex<T>> {
-        let Self { stream, input, output, large_values, has_more_input, has_ended } = self;
-        Ok(Duplex {
-            stream: convert(stream)?,
-            input,
-            output,
-            large_values,
-            has_more_input,
-            has_ended,
-        })
-    }
-
     pub(super) fn unsent_bytes(&self) -> usize {
         self.output.len() + self.large_values.unsent_bytes()
     }

@@ -5,15 +5,14 @@
 //! plaintext client when the port requires TLS.
 
 use super::close;
-use super::stream::Stream;
 use crate::settings::{Settings, Tls};
 use crate::statistics::Statistics;
-use quorate::sockets::Connection;
+use quorate::sockets::Duplex;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
@@ -34,40 +33,41 @@ pub const TLS_REQUIRED: &str = "-ERR this port requires TLS";
 /// # Errors
 /// Fails if the client was rejected or has disconnected.
 pub(crate) async fn accept(
-    stream: Connection,
+    stream: Box<dyn Duplex>,
+    peer: SocketAddr,
     settings: &Settings,
     statistics: &Statistics,
-) -> io::Result<Stream> {
+) -> io::Result<Box<dyn Duplex>> {
     match &settings.tls {
         // Boxed, because otherwise every connection's future would be large enough to hold a
         // handshake.
-        Some(tls) => Box::pin(tls.accept(stream, settings.idle_timeout, statistics)).await,
-        None => Ok(Stream::Tcp(stream)),
+        Some(tls) => Box::pin(tls.accept(stream, peer, settings.idle_timeout, statistics)).await,
+        None => Ok(stream),
     }
 }
 
 impl Tls {
     async fn accept(
         &self,
-        mut stream: Connection,
+        stream: Box<dyn Duplex>,
+        client: SocketAddr,
         idle_timeout: Option<Duration>,
         statistics: &Statistics,
-    ) -> io::Result<Stream> {
+    ) -> io::Result<Box<dyn Duplex>> {
         // A TLS client starts at once. A plaintext client may idle before its first request.
         let limit = if self.is_required { Some(HANDSHAKE_TIMEOUT) } else { idle_timeout };
-        let mut first = [0];
-        if timeout(limit.unwrap_or(Duration::MAX), stream.get_ref().peek(&mut first)).await?? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
+        // Later reads bypass a buffer this small.
+        let mut stream = BufReader::with_capacity(1, stream);
+        let peeked = timeout(limit.unwrap_or(Duration::MAX), stream.fill_buf()).await??;
+        let first = *peeked.first().ok_or(io::ErrorKind::UnexpectedEof)?;
 
-        let client = stream.get_ref().peer_addr().ok();
-        if first != [TLS_HANDSHAKE] {
+        if first != TLS_HANDSHAKE {
             if !self.is_required {
-                return Ok(Stream::Tcp(stream));
+                return Ok(Box::new(stream));
             }
             let reason = "this port requires TLS, but the client sent plaintext. Enable TLS in \
                           that client";
-            if first == [RESP_ARRAY] {
+            if first == RESP_ARRAY {
                 on_failure(statistics, client, reason);
             } else {
                 warn(statistics, client, reason);
@@ -78,7 +78,7 @@ impl Tls {
         }
 
         let acceptor = TlsAcceptor::from(self.certificates.config().server);
-        let handshake = acceptor.accept(Stream::Tcp(stream)).into_fallible();
+        let handshake = acceptor.accept(stream).into_fallible();
         let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, handshake).await else {
             let reason = "the TLS handshake timed out. If this persists, check the network, \
                           including its MTU";
@@ -86,7 +86,7 @@ impl Tls {
             return Err(io::ErrorKind::TimedOut.into());
         };
         match handshake {
-            Ok(stream) => Ok(Stream::Tls(Box::new(stream))),
+            Ok(stream) => Ok(Box::new(stream)),
             Err((error, mut stream)) => {
                 let reason = format!(
                     "the TLS handshake failed ({error}). If this persists, check the client's TLS \
@@ -101,17 +101,16 @@ impl Tls {
     }
 }
 
-fn on_failure(statistics: &Statistics, client: Option<SocketAddr>, reason: &str) {
+fn on_failure(statistics: &Statistics, client: SocketAddr, reason: &str) {
     statistics.failed_handshakes.fetch_add(1, Ordering::Relaxed);
     statistics.on_failed_connection(reason);
     warn(statistics, client, reason);
 }
 
-fn warn(statistics: &Statistics, client: Option<SocketAddr>, reason: &str) {
+fn warn(statistics: &Statistics, client: SocketAddr, reason: &str) {
     if statistics.tls_warning_is_due() {
-        let client = client.map_or_else(|| "unknown".into(), |at| at.to_string());
         tracing::warn!(
-            client,
+            %client,
             "rejected a client connection: {reason} (logged at most once a minute)"
         );
     }

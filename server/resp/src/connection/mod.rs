@@ -16,7 +16,6 @@ pub(crate) mod handshake;
 pub(crate) mod listener;
 mod outage;
 mod presence;
-pub(crate) mod stream;
 mod tally;
 
 use crate::backend::{Backend, SubmitError};
@@ -36,12 +35,12 @@ use outage::{AfterFailure, SETTLE_TIME, Stage};
 use presence::Presence;
 use quorate::admin::{self, BackupPart};
 use quorate::front_end::Absences;
+use quorate::sockets::{self, Place};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use stream::Stream;
 use tally::Tally;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
@@ -85,23 +84,13 @@ pub struct Connection<S, B> {
     shutdown: watch::Receiver<bool>,
 }
 
-impl<B: Backend> Connection<Stream, B> {
-    /// Like [`Connection::serve`], but moves to the replica's thread while the client sends only
-    /// store commands.
-    pub(crate) async fn serve_socket(mut self) -> io::Result<()> {
-        let Some(event_loop) = self.settings.event_loop.clone() else { return self.serve().await };
-
-        while self.serve_while(|batch| !batch.has_streak()).await? {
-            self.io = self.io.convert(|stream| stream.switch_threads(&event_loop))?;
-            let served = event_loop.executor().spawn(async move {
-                let is_open = self.serve_while(RequestBatch::has_streak).await?;
-                io::Result::Ok(is_open.then_some(self))
-            });
-            let Some(moved) = served.await? else { break };
-            self = moved;
-            self.io = self.io.convert(|stream| stream.switch_threads(&event_loop))?;
+impl<B: Backend> Connection<Box<dyn sockets::Duplex>, B> {
+    /// Like [`Connection::serve`], but continues in the socket's event loop after the login.
+    pub(crate) async fn serve_at(mut self: Box<Self>, place: &Place) {
+        // An error only closes this connection, and the client will notice that.
+        if let Ok(true) = Box::pin(self.serve_while(|session| session.user().is_none())).await {
+            place.serve(async move { drop(self.serve_while(|_| true).await) }).await;
         }
-        Ok(())
     }
 }
 
@@ -153,9 +142,9 @@ where
     }
 
     /// Serves batches while `condition` holds. Returns whether the connection is still open.
-    async fn serve_while(&mut self, condition: fn(&RequestBatch) -> bool) -> io::Result<bool> {
+    async fn serve_while(&mut self, condition: fn(&mut RedisSession) -> bool) -> io::Result<bool> {
         let mut must_give_way = false;
-        while condition(&self.batch) {
+        while condition(&mut self.session) {
             // If there is no input, we are a subscriber that was woken for messages, and those must
             // not be delayed.
             if must_give_way && !self.io.input.is_empty() {
@@ -180,9 +169,6 @@ where
 
             let unparsed = self.io.input.len();
             let is_blocking = matches!(next_action, NextAction::Block(_));
-            if self.batch.has_commands() && self.session.subscriber.is_none() {
-                self.batch.extend_streak();
-            }
             if self.session.is_confirming() {
                 self.session.submit_subscriptions(&self.backend);
                 // More subscription changes may follow right away, but any other reply has to wait

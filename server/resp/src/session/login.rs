@@ -7,7 +7,6 @@ use super::RedisSession;
 use crate::commands::Spec;
 use crate::next_action::NextAction;
 use crate::users::{PasswordHash, User, Users};
-use quorate::sockets::{LoginFlag, PendingLogin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,11 +26,6 @@ pub(super) struct Login {
     users_version: u64,
     /// The password with which `user` logged in; `None` if it needed none.
     password: Option<PasswordHash>,
-    /// This connection's entry in the list of unauthenticated connections, which are closed unless
-    /// they log in soon. `check_login` creates it while there is no user.
-    pending_login: Option<PendingLogin>,
-    /// Lets the socket's buffers grow while there is a user.
-    socket_flag: LoginFlag,
     failures: u8,
     /// Whether the connection has shown that new clients can use this replica.
     has_succeeded: bool,
@@ -52,37 +46,18 @@ impl Login {
         // Read the version first, so that a concurrent change is noticed on the next check.
         let users_version = users.version();
         let user = users.of_new_connection();
-        Self {
-            users_version,
-            user,
-            password: None,
-            pending_login: None,
-            socket_flag: LoginFlag::default(),
-            failures: 0,
-            has_succeeded: false,
-        }
+        Self { users_version, user, password: None, failures: 0, has_succeeded: false }
     }
 }
 
 impl RedisSession {
-    /// Keeps `flag` up to date with whether this session has a user.
-    pub(crate) fn report_logins_to(&mut self, flag: LoginFlag) {
-        self.login.socket_flag = flag;
-        self.check_login();
-    }
-
-    /// If the connection has no user, registers it as unauthenticated, so that it is closed unless
-    /// it logs in soon.
+    /// Tells the port whether the connection has a user. If not, it is closed unless it logs in
+    /// soon.
     #[inline]
     pub(crate) fn check_login(&mut self) {
         let is_logged_in = self.user().is_some();
-        self.login.socket_flag.set(is_logged_in);
-        if is_logged_in {
-            self.login.pending_login = None;
-        } else if self.login.pending_login.is_none() {
-            let client = Arc::clone(&self.client);
-            self.login.pending_login =
-                Some(self.statistics.pending_logins.enter(move || client.abort()));
+        if let Some(place) = self.client.place.get() {
+            place.set_login(is_logged_in);
         }
     }
 
@@ -136,9 +111,9 @@ impl RedisSession {
                 let error = Some("ERR max number of clients reached");
                 return LoginAttempt { error, next_action: Some(NextAction::CLOSE) };
             }
-            self.login.pending_login = None;
             self.login.user = Some(user);
             self.login.password = password;
+            self.check_login();
             return LoginAttempt { error: None, next_action: None };
         }
 

@@ -138,7 +138,7 @@ impl RedisSession {
     ) -> RedisSession {
         let login = Login::new(&settings.users);
         let client = statistics.clients.add(id, peer, login.user.as_deref().map_or("", User::name));
-        let mut session = RedisSession {
+        RedisSession {
             client,
             peer: peer.map_or_else(|| "unknown".into(), |peer| peer.to_string()),
             login,
@@ -157,9 +157,7 @@ impl RedisSession {
             subscriber: None,
             transaction: None,
             watches: PackedItems::default(),
-        };
-        session.check_login();
-        session
+        }
     }
 
     /// Publishes the session's current state for `CLIENT LIST`.
@@ -301,22 +299,10 @@ impl RedisSession {
 
         self.command = Some(spec);
 
-        // The connection may be running on the replica's thread (see `connection/event_loop.rs`).
-        // Only store commands are safe there, because they are short and never wait for that
-        // thread. We defer any other request until the connection has moved off the thread. This
-        // includes `PUBLISH` if there are pattern subscriptions, because counting its receivers
-        // means matching the channel against every pattern.
-        let mut match_steps = 0;
         if matches!(spec.name, "publish" | "spublish") {
             backend.broker().note_publish();
-            match_steps = backend.broker().match_steps();
+            batch.match_steps += backend.broker().match_steps();
         }
-        let is_short =
-            matches!(spec.handler, Handler::Store(parser) if parser.is_short()) && match_steps == 0;
-        if !is_short && batch.end_streak() {
-            return Flow::Defer;
-        }
-        batch.match_steps += match_steps;
 
         // Queued commands are logged at `EXEC`. Copy the username now, because the command may
         // delete the user.

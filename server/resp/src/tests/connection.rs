@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::memory::Account;
-use quorate::sockets::{Listener, Port};
+use quorate::sockets::Port;
+use quorate_transport_rdma::stream::{Endpoint, EndpointOptions, TokioStream};
 
 #[tokio::test]
 async fn pipeline_of_reads_is_one_read_and_mixed_pipeline_is_one_write() {
@@ -390,8 +391,7 @@ async fn listener_enforces_the_client_limit_and_drains_at_shutdown() {
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let statistics = Arc::<Statistics>::default();
     let server = tokio::spawn(serve(
-        listener,
-        None,
+        entrance(listener, &settings),
         Single::new(1),
         settings,
         Arc::clone(&statistics),
@@ -428,18 +428,6 @@ async fn listener_enforces_the_client_limit_and_drains_at_shutdown() {
     assert!(rest.is_empty());
 }
 
-struct Streams(tokio::sync::mpsc::Receiver<DuplexStream>);
-
-impl StreamListener for Streams {
-    fn poll_accept(
-        &mut self,
-        context: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<std::io::Result<(Box<dyn Duplex>, std::net::SocketAddr)>> {
-        let stream = std::task::ready!(self.0.poll_recv(context)).expect("the test is running");
-        std::task::Poll::Ready(Ok((Box::new(stream), ([10, 0, 0, 1], 1).into())))
-    }
-}
-
 #[tokio::test]
 async fn clients_of_a_second_network_need_a_login_and_share_the_client_limit() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -450,11 +438,13 @@ async fn clients_of_a_second_network_need_a_login_and_share_the_client_limit() {
 
     let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
-    let (arrivals, streams) = tokio::sync::mpsc::channel(2);
-    let streams: Box<dyn StreamListener> = Box::new(Streams(streams));
+    let library = quorate_transport_rdma::shm::library(&directory.path().join("shm")).expect("shm");
+    let endpoint = Endpoint::start(&library, EndpointOptions::default()).expect("it starts");
+    let streams = endpoint.listen(([127, 0, 0, 1], 0).into()).expect("a free port");
+    let stream_address = streams.local_addr();
+    let entrance = entrance(listener, &settings).with_streams(streams, &[]);
     let never = std::future::pending();
-    let backend = Single::new(1);
-    tokio::spawn(serve(listener, Some(streams), backend, settings.into(), Arc::default(), never));
+    tokio::spawn(serve(entrance, Single::new(1), settings.into(), Arc::default(), never));
 
     let mut socket = tokio::net::TcpStream::connect(address).await.expect("accepted");
     let login = b"AUTH admin password\r\n";
@@ -466,9 +456,9 @@ async fn clients_of_a_second_network_need_a_login_and_share_the_client_limit() {
     for (request, expected) in
         [(&b"GET a\r\n"[..], "-NOAUTH"), (login, "+OK"), (login, "-ERR max number of clients")]
     {
-        let (mut client, stream) = tokio::io::duplex(1024);
+        let stream = endpoint.connect(None, stream_address, &[], DEADLINE).await.expect("accepted");
+        let mut client = TokioStream::new(stream).expect("a runtime");
         client.write_all(request).await.expect("open");
-        arrivals.send(stream).await.expect("the server runs");
         let mut reply = vec![0; expected.len()];
         client.read_exact(&mut reply).await.expect("answered");
         assert_eq!(reply, expected.as_bytes());

@@ -380,7 +380,13 @@ async fn long_replies_to_generated_requests_match_redis() {
     let address = listener.local_addr().expect("bound");
     let settings = Arc::new(Settings::default());
     let never = std::future::pending();
-    tokio::spawn(serve(listener, None, backend.clone(), settings, Arc::default(), never));
+    tokio::spawn(serve(
+        entrance(listener, &Settings::default()),
+        backend.clone(),
+        settings,
+        Arc::default(),
+        never,
+    ));
 
     let (mut theirs, mut ours) = connect(redis_address, address).await;
     let sequences = std::env::var("QUORATE_SEQUENCES")

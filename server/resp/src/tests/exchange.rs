@@ -80,7 +80,13 @@ async fn files_and_payloads_pass_between_redis_and_the_store() {
     let address = listener.local_addr().expect("bound");
     let backend = Single::new(1);
     let never = std::future::pending();
-    tokio::spawn(serve(listener, None, backend.clone(), Arc::default(), Arc::default(), never));
+    tokio::spawn(serve(
+        entrance(listener, &Settings::default()),
+        backend.clone(),
+        Arc::default(),
+        Arc::default(),
+        never,
+    ));
     let (mut theirs, mut ours) = connect(redis_address, address).await;
 
     let fill = [&b"SELECT 5\r\n"[..], &encode(&["EVAL", FILL, "0"]), b"SAVE\r\n"].concat();

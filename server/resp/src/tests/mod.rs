@@ -21,6 +21,7 @@ use crate::*;
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 use quorate::front_end::Absences;
+use quorate::sockets::{ClientThreads, Entrance, EventLoops, Listener};
 use quorate_store::{Limits, Store, frame};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -339,4 +340,10 @@ impl Client {
     async fn ended(self) -> std::io::Result<()> {
         timeout(DEADLINE, self.task).await.expect("ends in time").expect("does not panic")
     }
+}
+
+/// Serves `listener` as the server does, with two event loops.
+fn entrance(listener: Listener, settings: &Settings) -> Entrance {
+    let loops = EventLoops::start(ClientThreads::choose(2), false, Duration::ZERO);
+    Entrance::new(listener, settings.limits()).with_loops(loops.expect("threads start").into())
 }

@@ -10,7 +10,13 @@ async fn connect<const N: usize>(backend: &Single) -> [TcpStream; N] {
     let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     let never = std::future::pending();
-    tokio::spawn(serve(listener, None, backend.clone(), Arc::default(), Arc::default(), never));
+    tokio::spawn(serve(
+        entrance(listener, &Settings::default()),
+        backend.clone(),
+        Arc::default(),
+        Arc::default(),
+        never,
+    ));
     let mut streams = Vec::new();
     for _ in 0..N {
         streams.push(TcpStream::connect(address).await.expect("accepts"));

@@ -135,7 +135,13 @@ pub(super) async fn start_in_version(version: u32) -> std::net::SocketAddr {
     let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     let never = std::future::pending();
-    tokio::spawn(serve(listener, None, backend, Arc::default(), Arc::default(), never));
+    tokio::spawn(serve(
+        entrance(listener, &Settings::default()),
+        backend,
+        Arc::default(),
+        Arc::default(),
+        never,
+    ));
     address
 }
 

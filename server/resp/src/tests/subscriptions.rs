@@ -56,8 +56,7 @@ async fn listen(backend: Single) -> SocketAddr {
     let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     tokio::spawn(serve(
-        listener,
-        None,
+        entrance(listener, &Settings::default()),
         backend,
         Arc::default(),
         Arc::default(),

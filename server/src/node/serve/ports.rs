@@ -1,24 +1,19 @@
 //! Opens the server's ports, and limits their connections to the available file descriptors.
 
-use crate::config::{CONNECTIONS_MAX, ClientConfig, Config};
+use crate::config::{CONNECTIONS_MAX, Config};
 use anyhow::{Result, anyhow};
 use quorate::HostPort;
-use quorate::sockets::{self, Listener};
-use quorate_resp as resp;
+use quorate::sockets::{self, Entrance, Limits, Listener};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io;
+use std::net::SocketAddr;
 
 /// Descriptors that the replica itself has open, such as its log segments and links. They have low
 /// numbers, so they come out of the clients' share.
 const OWN_DESCRIPTORS: u64 = 64;
 
 /// Opens the port for `what`, whose address comes from `setting`.
-pub(super) fn listen(
-    what: &str,
-    address: &HostPort,
-    setting: &str,
-    port: sockets::Port,
-) -> Result<Listener> {
+fn listen(what: &str, address: &HostPort, setting: &str, port: sockets::Port) -> Result<Listener> {
     let address = address.to_string();
     Listener::open(&address, port).map_err(|error| listen_error(what, &address, setting, &error))
 }
@@ -31,19 +26,25 @@ pub(super) fn listen_as_sentinel(config: &Config) -> Result<Option<(Listener, u1
     Ok(config.client.sentinel_port_offset.map(|offset| (listener, offset)))
 }
 
-pub(super) fn listen_over_rdma(
-    _config: &ClientConfig,
-) -> Result<Option<Box<dyn resp::StreamListener>>> {
+/// Opens the client port, and the one for RDMA clients if there is one.
+pub(super) fn listen_for_clients(
+    config: &Config,
+    limits: Limits,
+) -> Result<(Entrance, SocketAddr)> {
+    let (key, address) = config.client_port()?;
+    let listener = listen("clients", address, key, sockets::Port::Clients)?;
+    let local = listener.local_addr()?;
+    let entrance = Entrance::new(listener, limits);
     #[cfg(feature = "rdma")]
-    if let Some(address) = &_config.listen_rdma {
+    if let Some(address) = &config.client.listen_rdma {
         use anyhow::Context;
-        return crate::node::rdma_clients::listen(&address.to_string(), _config)
-            .map(Some)
+        let acceptor = crate::node::rdma_clients::listen(&address.to_string(), &config.client)
             .with_context(|| {
                 format!("cannot listen for RDMA clients on {address} (client.listen_rdma)")
-            });
+            })?;
+        return Ok((entrance.with_streams(acceptor, &[]), local));
     }
-    Ok(None)
+    Ok((entrance, local))
 }
 
 /// The error for a port that cannot be opened. `setting` says where `address` comes from.

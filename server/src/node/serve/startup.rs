@@ -1,14 +1,13 @@
 //! Builds the replica and the settings of its front end from the configuration.
 
 use super::credentials::{check_exposure, users, watch_credentials};
-use super::ports::{self, listen};
+use super::ports;
 use crate::config::{ClientConfig, Config};
 use crate::node::drift::Drift;
 use crate::node::health::{Checked, Health};
 use anyhow::Result;
 use quorate::config::read_secret;
-use quorate::sockets::EventLoop;
-use quorate::sockets::{self, Listener};
+use quorate::sockets::EventLoops;
 use quorate::tls::TlsFiles;
 use quorate::{Builder, Replica};
 use quorate_cli::logging;
@@ -31,17 +30,14 @@ pub fn check_files(config: &Config) -> Result<()> {
     config.check_keys_are_private()
 }
 
-/// Opens the ports, then the log, and starts the replica.
+/// Opens the log, and starts the replica. `clients` is the address of its client port.
 pub(super) async fn start(
     config: &Config,
     settings: &resp::Settings,
+    (loops, clients): (&EventLoops, std::net::SocketAddr),
     publisher: Publisher,
     statistics: &Arc<resp::Statistics>,
-) -> Result<(Listener, Replica, Arc<Health>)> {
-    // Open the ports first, because a replica that can't serve clients must not join its cluster.
-    let (key, address) = config.client_port()?;
-    let listener = listen("clients", address, key, sockets::Port::Clients)?;
-
+) -> Result<(Replica, Arc<Health>)> {
     let machine = KvMachine::new(Limits::default());
     #[cfg(feature = "scripts")]
     let machine = machine.with_interpreter(resp::scripts::Runner::new(
@@ -58,7 +54,10 @@ pub(super) async fn start(
         drift: Drift::new(config),
         outage_timeout: config.client.outage_timeout.unwrap_or(crate::config::OUTAGE_TIMEOUT),
     };
-    let builder = replica_builder(config, settings)?;
+    let mut builder = replica_builder(config, settings)?;
+    if let Some(front_end) = loops.front_end() {
+        builder = builder.front_end(front_end);
+    }
     // Read the secret first, so that a change is noticed even if opening the log takes minutes.
     let secret = config.replica.secret_file.as_ref().and_then(|file| read_secret(file).ok());
     let replica = builder.start(machine)?;
@@ -68,7 +67,7 @@ pub(super) async fn start(
     let status = handle.status();
     tracing::info!(
         node = config.replica.node,
-        clients = %listener.local_addr()?,
+        %clients,
         peers = config.member(config.replica.node).map(|own| tracing::field::display(&own.peer)),
         storage_backend = %status.storage_backend,
         "listening for clients; with this storage backend, {}",
@@ -80,24 +79,18 @@ pub(super) async fn start(
              exits. To keep data on disk, use `file`"
         );
     }
-    Ok((listener, replica, health))
+    Ok((replica, health))
 }
 
 fn replica_builder(config: &Config, settings: &resp::Settings) -> Result<Builder> {
     let mut builder = config.with_defaults().builder()?;
-    if let Some(event_loop) = settings.event_loop.clone() {
-        builder = builder.front_end(event_loop.front_end());
-    }
     if let Some(tls) = &settings.tls {
         builder = builder.client_tls(tls.certificates.clone());
     }
     Ok(builder)
 }
 
-pub(super) fn front_end_settings(
-    config: &Config,
-    event_loop: Option<Arc<EventLoop>>,
-) -> Result<resp::Settings> {
+pub(super) fn front_end_settings(config: &Config) -> Result<resp::Settings> {
     let users = Arc::new(users(config)?);
     let tls = client_certificate_files(config)
         .map(TlsFiles::open)
@@ -113,7 +106,6 @@ pub(super) fn front_end_settings(
         allows_scripts: config.client.scripts,
         sentinel_name: config.client.sentinel_name.clone(),
         tls,
-        event_loop,
         log_filter: logging::filter().map(|it| Arc::new(ProcessFilter(it)) as _),
         ..resp::Settings::default()
     })

@@ -10,15 +10,16 @@ use crate::coverage::Scenario;
 use crate::random::Random;
 use crate::shape::{MS, SessionsShape};
 use crate::world::{World, WorldEvent};
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate::client_protocol::{
-    Calls, ClientMessage, Disconnect, ReplicaMessage, take_client_message,
+    Calls, ClientMessage, Disconnect, ReplicaMessage, TICK, take_client_message,
 };
+use quorate_consensus::NodeId;
 use quorate_consensus::batch::{CONTROL_SESSION, SessionCommand, take_group, take_item};
-use quorate_consensus::{NodeId, Slot};
-use quorate_replica::{GroupOutcome, Handle, Pending, PortRequests, Reason};
+use quorate_replica::{Handle, PortClient, PortRequests, Reason, RemoteGroup};
 use std::collections::VecDeque;
-use std::task::{Context, Waker};
+use std::io::Write;
+use std::task::Waker;
 
 const IS_INDEX: &str = "an address is an index";
 
@@ -47,7 +48,11 @@ pub(super) struct Connection {
     requests: Pipe,
     replies: Pipe,
     calls: Calls,
-    copies: Vec<Pending<(Slot, GroupOutcome)>>,
+    /// What `calls` has received of a message that is not complete yet.
+    partial: BytesMut,
+    ticked_at: u64,
+    /// Submits the groups that the faults add.
+    intruder: PortClient,
 }
 
 impl Connection {
@@ -153,7 +158,9 @@ impl World {
                     requests,
                     replies,
                     calls: Calls::new(&handle, remote.principal.clone()),
-                    copies: vec![],
+                    partial: BytesMut::new(),
+                    ticked_at: self.now,
+                    intruder: PortClient::new(Waker::noop().clone()),
                 });
             }
             Err(pause) => {
@@ -226,24 +233,36 @@ impl World {
     ) -> Option<Handle> {
         let (_, handle) = self.listener(connection.node).filter(|_| !self.has_ended(connection))?;
         connection.requests.advance(self.now);
-        while let Ok(Some(message)) = take_client_message(&mut connection.requests.arrived, 1 << 20)
+        if self.now - connection.ticked_at >= TICK.as_nanos() as u64 {
+            connection.ticked_at = self.now;
+            connection.calls.on_tick(false).expect("requests are short, and replies never wait");
+        }
+        let Connection { calls, requests: Pipe { arrived, .. }, partial, intruder, .. } =
+            connection;
+        calls.poll();
+        let mut has_submitted = calls.on_input().expect("the client is correct");
+        while !arrived.is_empty()
+            && let Some(mut space) = calls.space()
         {
-            let group = match &message {
-                ClientMessage::Group { group, .. } => Some(group.clone()),
-                _ => None,
-            };
-            connection.calls.submit(message).expect("the client is correct");
-            if let Some(group) = group {
-                connection.copies.extend(self.disturb_session(remote, &handle, &group, shape));
+            let piece = &arrived[..arrived.len().min(space.remaining_mut())];
+            space.put_slice(piece);
+            partial.extend_from_slice(piece);
+            arrived.advance(piece.len());
+            has_submitted |= calls.on_input().expect("the client is correct");
+        }
+        while let Ok(Some(message)) = take_client_message(partial, usize::MAX) {
+            if let ClientMessage::Group { group, .. } = message {
+                self.disturb_session(remote, (&handle, intruder), &group, shape);
             }
+        }
+        if has_submitted {
             self.wake(connection.node);
         }
         Some(handle)
     }
 
     /// Injects what slow replicas and other clients can do to the session of `group`, which was
-    /// just submitted. If this duplicates the group, it returns the copy's request, which the
-    /// caller must keep.
+    /// just submitted.
     ///
     /// A replica only duplicates groups that it has admitted, so the copy is submitted after the
     /// original and under the same conditions. If the copy could overtake an original that is being
@@ -252,11 +271,15 @@ impl World {
     fn disturb_session(
         &mut self,
         remote: &mut Remote,
-        handle: &Handle,
+        (handle, intruder): (&Handle, &mut PortClient),
         group: &Bytes,
         shape: &SessionsShape,
-    ) -> Option<Pending<(Slot, GroupOutcome)>> {
-        let mut decoded = take_group(&mut &group[..])?;
+    ) {
+        let mut propose = |handle: &Handle, group| {
+            intruder.propose_group(handle, 0, RemoteGroup::parse(group).expect("it is whole"));
+            intruder.submit(handle);
+        };
+        let Some(mut decoded) = take_group(&mut &group[..]) else { return };
         let session = decoded.header.session;
         if session == CONTROL_SESSION {
             let command = take_item(&mut decoded.commands).and_then(SessionCommand::decode);
@@ -265,30 +288,33 @@ impl World {
             {
                 // Rule S10: these late copies must neither open the session nor be applied again.
                 let old = std::mem::replace(&mut remote.beginning, (session, vec![group.clone()]));
-                old.1.into_iter().for_each(|copy| drop(handle.propose_group(copy)));
+                old.1.into_iter().for_each(|copy| propose(handle, copy));
             }
-            return None;
+            return;
         }
 
         if remote.beginning.0 == session && remote.beginning.1.len() == 1 {
             remote.beginning.1.push(group.clone());
         }
         // A replica sends a group again after a change of the leader, perhaps in the same batch.
-        let is_copied = remote.random.chance(shape.copy_chance);
-        let copy = is_copied.then(|| handle.for_relay().propose_group(group.clone()));
+        if remote.random.chance(shape.copy_chance) {
+            propose(&handle.for_relay(), group.clone());
+        }
         if remote.random.chance(shape.close_chance) {
             // As when the table is full.
-            drop(handle.propose_group(SessionCommand::Close { session }.to_group()));
+            propose(handle, SessionCommand::Close { session }.to_group());
             remote.is_cut = true;
             self.coverage.inject(Scenario::SessionClosedInFlight);
         }
-        copy
     }
 }
 
 fn take_output(calls: &mut Calls) -> Bytes {
-    calls.poll(&Context::from_waker(Waker::noop()));
-    let output = Bytes::copy_from_slice(calls.output());
-    calls.consume(output.len());
-    output
+    let mut output = Vec::new();
+    calls.poll();
+    while calls.has_output() {
+        calls.output(|pieces| output.write_vectored(pieces)).expect("a vector takes everything");
+        calls.poll();
+    }
+    output.into()
 }

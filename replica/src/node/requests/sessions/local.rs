@@ -717,7 +717,7 @@ impl LocalSession {
             let Some(submission) = self.submissions.pop_front() else { break };
             self.on_completed(&submission, now);
             let Proposal { count, caller, .. } = submission.proposal;
-            match table.outcomes(self.id, submission.first, count).map(ReplyPayload::from) {
+            match table.outcomes(self.id, submission.first, count) {
                 Some(replies) => callers.reply(caller, &replies, &replies, now),
                 None => callers.fail(caller, Failure::Unknown(Reason::ReplyDropped)),
             }

@@ -23,10 +23,9 @@ pub(crate) use attendance::Attendance;
 pub(crate) use expiry::{Expiry, Moment};
 pub(crate) use outcome::GroupOutcome;
 pub use proxy::GROUPS_MAX;
-pub(crate) use proxy::{is_renewal, parse as parse_group};
 
 use crate::client::callers::Callers;
-use crate::client::outcome::{Failure, Reason};
+use crate::client::outcome::Reason;
 use crate::client::request::{Body, Proposal, Request};
 use crate::client::shared::EpochState;
 use crate::node::requests::batch_buffer::BatchBuffer;
@@ -101,7 +100,7 @@ impl Sessions {
                 self.local.has_room() && self.local.bytes() < self.bytes_max
             }
             Body::Proposal(_) => self.epochs.session().is_none_or(LocalSession::has_room),
-            Body::Group { bytes, .. } => self.proxy.has_room_for(bytes),
+            Body::Group { group, .. } => self.proxy.has_room_for(group),
             _ => true,
         }
     }
@@ -127,10 +126,7 @@ impl Sessions {
                 Some(session) => session.submit(proposal, terms, now),
                 None => self.callers.reject(Body::Proposal(proposal), Reason::LeadershipEnded),
             },
-            Body::Group { bytes, reply } => match parse_group(&bytes) {
-                Some(group) => self.proxy.submit(&group, bytes.clone(), reply, terms, now),
-                None => drop(reply.send(Err(Failure::Rejected(Reason::Malformed)))),
-            },
+            Body::Group { group, reply } => self.proxy.submit(group, reply, terms, now),
             body => self.callers.reject(body, Reason::Malformed),
         }
     }
@@ -209,9 +205,7 @@ impl Sessions {
             }
             self.local.on_sent(taken, at);
         }
-        while self.proxy.next_due().is_some_and(|(group, _)| send(group)) {
-            self.proxy.on_sent();
-        }
+        self.proxy.send_due(|group| send(group.bytes.clone()));
     }
 
     /// Excludes `time` from the timeouts of this process's commands (rule S17).

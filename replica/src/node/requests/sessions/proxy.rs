@@ -7,14 +7,12 @@
 
 use super::expiry::Expiry;
 use super::window::{command_window, window_bytes};
+use crate::client::group::{GroupKind, RemoteGroup};
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
-use crate::client::pending::ReplySender;
+use crate::client::port_client::PortReply;
 use crate::client::request::Terms;
 use bytes::Bytes;
-use quorate_consensus::batch::{
-    CONTROL_SESSION, Group, GroupHeader, OpenNamed, SessionCommand, groups_are_whole, take_group,
-    take_item,
-};
+use quorate_consensus::batch::GroupHeader;
 use quorate_consensus::flow::FlowWindow;
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Nanos, Slot};
@@ -26,77 +24,67 @@ pub const GROUPS_MAX: usize = 16_384;
 /// A group without an outcome.
 #[derive(Debug)]
 struct PendingGroup {
-    header: GroupHeader,
-    /// The group with its header.
-    bytes: Bytes,
-    reply: ReplySender<(Slot, GroupOutcome)>,
+    group: RemoteGroup,
+    /// A local counter, which identifies the group.
+    arrival: u64,
+    reply: PortReply,
     terms: Terms,
     /// Whether the group has been sent, and may therefore take effect.
     sent: bool,
 }
 
-/// Orders the pending groups by session and sequence number.
+/// Finds a pending group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Key {
-    session: u64,
-    /// First sequence number; 0 for commands that open, renew or close the session.
-    first: u64,
-    /// A local arrival counter, which identifies the group.
     arrival: u64,
+    session: u64,
+    first: u64,
+}
+
+impl PendingGroup {
+    fn key(&self) -> Key {
+        Key { arrival: self.arrival, session: self.group.session, first: self.group.first }
+    }
 }
 
 /// The pending groups of all remote sessions.
 #[derive(Debug)]
 pub(crate) struct SessionProxy {
-    /// Keyed by arrival number.
-    pending: BTreeMap<u64, PendingGroup>,
-    keys: BTreeMap<Key, ()>,
-    /// The arrival numbers of the groups that are waiting to be sent to the leader.
-    due: VecDeque<u64>,
-    /// How much of the window `pending` uses.
-    bytes: usize,
-    /// How much of the window was used by the groups that were applied since its last update.
-    completed: usize,
+    /// Those of each session, by sequence number and then by arrival. An empty queue stays until the
+    /// next check, since its session usually sends more.
+    sessions: BTreeMap<u64, VecDeque<PendingGroup>>,
+    /// The groups that are waiting to be sent to the leader.
+    due: VecDeque<Key>,
+    usage: Usage,
     window: FlowWindow,
     arrivals: u64,
     /// The slot whose outcomes are being delivered.
     pub(super) slot: Slot,
 }
 
-/// Parses a client's submission: one whole group. Rejects groups that open a session on behalf of a
-/// replica.
-pub(crate) fn parse(bytes: &[u8]) -> Option<Group<'_>> {
-    let mut rest = bytes;
-    let group = take_group(&mut rest)?;
-    let is_plain = group.header.count > 0 && !group.header.is_one_request;
-    if !is_plain || !rest.is_empty() || !groups_are_whole(bytes) {
-        return None;
+#[derive(Debug, Default)]
+struct Usage {
+    groups: usize,
+    /// How much of the window they use.
+    bytes: usize,
+    /// How much of the window was used by the groups that were applied since its last update.
+    completed: usize,
+}
+
+impl Usage {
+    /// Stops counting a group, and returns where its outcome goes.
+    #[inline]
+    fn release(
+        &mut self,
+        PendingGroup { group, reply, .. }: PendingGroup,
+        is_ok: bool,
+    ) -> PortReply {
+        let bytes = window_bytes(group.count, group.bytes.len());
+        self.groups -= 1;
+        self.bytes -= bytes;
+        self.completed += if is_ok { bytes } else { 0 };
+        reply
     }
-    (group.header.session != CONTROL_SESSION || subject(&group).is_some()).then_some(group)
-}
-
-/// The only command of a control group.
-fn control_item<'a>(group: &Group<'a>) -> Option<&'a [u8]> {
-    let is_control = group.header.session == CONTROL_SESSION && group.header.count == 1;
-    take_item(&mut { group.commands }).filter(|_| is_control)
-}
-
-/// The session that a control group is about, if a client may send that group.
-fn subject(group: &Group) -> Option<u64> {
-    let item = control_item(group)?;
-    let session = match SessionCommand::decode(item) {
-        Some(SessionCommand::Open { owner: 1.., .. }) => return None,
-        Some(command) => command.session(),
-        None => OpenNamed::decode(item)?.session,
-    };
-    (session != CONTROL_SESSION).then_some(session)
-}
-
-/// Whether a group only renews a session. It then overtakes all commands, so that an overloaded
-/// replica does not let a live client's session expire.
-pub(crate) fn is_renewal(mut bytes: &[u8]) -> bool {
-    let command = take_group(&mut bytes).and_then(|it| SessionCommand::decode(control_item(&it)?));
-    matches!(command, Some(SessionCommand::Renew { .. }))
 }
 
 /// The outcome of a group whose session is not open.
@@ -104,34 +92,17 @@ fn closed(session: u64, table: &SessionTable) -> GroupOutcome {
     table.ended(session).map_or(GroupOutcome::NoSession, GroupOutcome::Ended)
 }
 
-impl Key {
-    fn of(group: &Group, arrival: u64) -> Self {
-        let header = &group.header;
-        match subject(group) {
-            Some(session) => Self { session, first: 0, arrival },
-            None => Self { session: header.session, first: header.first_sequence.max(1), arrival },
-        }
-    }
-}
-
 impl SessionProxy {
     pub(crate) fn new(request_timeout: Nanos) -> Self {
-        Self {
-            pending: BTreeMap::new(),
-            keys: BTreeMap::new(),
-            due: VecDeque::new(),
-            bytes: 0,
-            completed: 0,
-            window: command_window(request_timeout),
-            arrivals: 0,
-            slot: Slot::ZERO,
-        }
+        let (sessions, due, usage) = Default::default();
+        let window = command_window(request_timeout);
+        Self { sessions, due, usage, window, arrivals: 0, slot: Slot::ZERO }
     }
 
     /// Adjusts the window based on the groups that were applied since the last call.
     pub(crate) fn measure(&mut self, now: Nanos) {
-        if self.completed > 0 {
-            self.window.on_completed(std::mem::take(&mut self.completed), now);
+        if self.usage.completed > 0 {
+            self.window.on_completed(std::mem::take(&mut self.usage.completed), now);
         }
     }
 
@@ -142,29 +113,27 @@ impl SessionProxy {
 
     /// Whether another group fits.
     pub(crate) fn has_room(&self) -> bool {
-        self.pending.len() < GROUPS_MAX && self.bytes < self.window.limit()
+        self.usage.groups < GROUPS_MAX && self.usage.bytes < self.window.limit()
     }
 
-    /// Whether the group in `bytes` fits.
-    pub(crate) fn has_room_for(&self, bytes: &[u8]) -> bool {
-        self.has_room() || self.pending.len() < 2 * GROUPS_MAX && is_renewal(bytes)
+    pub(crate) fn has_room_for(&self, group: &RemoteGroup) -> bool {
+        self.has_room() || self.usage.groups < 2 * GROUPS_MAX && group.kind == GroupKind::Renewal
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.pending.is_empty()
+        self.usage.groups == 0
     }
 
     /// The arrival of the oldest group.
     pub(crate) fn waiting_since(&self) -> Option<Nanos> {
-        self.pending.values().next().map(|group| group.terms.arrived_at)
+        self.sessions.values().flatten().map(|pending| pending.terms.arrived_at).min()
     }
 
-    /// Takes a group; `bytes` is the group with its header.
+    #[inline]
     pub(crate) fn submit(
         &mut self,
-        group: &Group,
-        bytes: Bytes,
-        reply: ReplySender<(Slot, GroupOutcome)>,
+        group: RemoteGroup,
+        reply: PortReply,
         terms: Terms,
         now: Nanos,
     ) {
@@ -172,17 +141,23 @@ impl SessionProxy {
             self.window.begin(now);
         }
         self.arrivals += 1;
-        self.bytes += window_bytes(group.header.count, bytes.len());
-        self.window.on_admitted(self.bytes);
-        self.keys.insert(Key::of(group, self.arrivals), ());
-        if is_renewal(&bytes) {
-            self.due.push_front(self.arrivals);
+        self.usage.groups += 1;
+        self.usage.bytes += window_bytes(group.count, group.bytes.len());
+        self.window.on_admitted(self.usage.bytes);
+
+        let key = Key { arrival: self.arrivals, session: group.session, first: group.first };
+        if group.kind == GroupKind::Renewal {
+            self.due.push_front(key);
         } else {
-            self.due.push_back(self.arrivals);
+            self.due.push_back(key);
         }
-        let header = group.header;
-        let pending = PendingGroup { header, bytes, reply, terms, sent: false };
-        self.pending.insert(self.arrivals, pending);
+        let queue = self.sessions.entry(key.session).or_insert_with(|| VecDeque::with_capacity(1));
+        let pending = PendingGroup { group, arrival: key.arrival, reply, terms, sent: false };
+        if queue.back().is_none_or(|last| last.group.first <= key.first) {
+            queue.push_back(pending);
+        } else {
+            queue.insert(queue.partition_point(|it| it.group.first <= key.first), pending);
+        }
     }
 
     /// Whether groups wait to be sent to the leader.
@@ -190,29 +165,28 @@ impl SessionProxy {
         !self.due.is_empty()
     }
 
-    /// The next group to send to the leader, and its number of commands.
-    /// [`SessionProxy::on_sent`] must follow once it was sent.
-    pub(crate) fn next_due(&mut self) -> Option<(Bytes, u32)> {
-        loop {
-            let arrival = *self.due.front()?;
-            if let Some(group) = self.pending.get(&arrival) {
-                return Some((group.bytes.clone(), group.header.count));
+    /// Passes the groups that are due to `send`, until it returns that it has not sent one.
+    #[inline]
+    pub(crate) fn send_due(&mut self, mut send: impl FnMut(&RemoteGroup) -> bool) {
+        while let Some(&Key { arrival, session, first }) = self.due.front() {
+            // Another attempt may have completed the group.
+            if let Some(queue) = self.sessions.get_mut(&session)
+                && let Ok(index) =
+                    queue.binary_search_by_key(&(first, arrival), |it| (it.group.first, it.arrival))
+            {
+                if !send(&queue[index].group) {
+                    return;
+                }
+                queue[index].sent = true;
             }
-            // Another attempt has completed the group.
             self.due.pop_front();
-        }
-    }
-
-    /// The group from [`SessionProxy::next_due`] was sent.
-    pub(crate) fn on_sent(&mut self) {
-        if let Some(group) = self.due.pop_front().and_then(|at| self.pending.get_mut(&at)) {
-            group.sent = true;
         }
     }
 
     /// Resends all pending groups in arrival order, because the receiver may have lost them.
     pub(crate) fn resend(&mut self) {
-        self.due = self.pending.keys().copied().collect();
+        self.due = self.sessions.values().flatten().map(PendingGroup::key).collect();
+        self.due.make_contiguous().sort_unstable();
     }
 
     /// Called when the session table was restored from a checkpoint, which may cover groups in
@@ -222,34 +196,25 @@ impl SessionProxy {
     /// before it can expire. If the session is not open, the outcome is unknown, because it may
     /// have been closed after the group was applied.
     pub(crate) fn on_restored(&mut self, table: &SessionTable) {
-        let mut sessions: Vec<u64> = self.keys.keys().map(|key| key.session).collect();
-        sessions.dedup();
-        for session in sessions {
-            self.on_applied(session, table);
-        }
-
-        let groups: Vec<Key> = self.keys.keys().filter(|key| key.first > 0).copied().collect();
-        for key in groups {
-            let is_sent = self.pending.get(&key.arrival).is_some_and(|group| group.sent);
-            match table.next_sequence(key.session) {
-                None if is_sent => self.complete(key, Err(Failure::Unknown(Reason::SessionClosed))),
-                // The rest was deferred. A later `NoSession` would wrongly suggest that nothing was
-                // applied.
-                Some(next) if key.first < next => self.complete_from(table, key, next),
-                _ => {}
+        for session in Vec::from_iter(self.sessions.keys().copied()) {
+            match table.next_sequence(session) {
+                // The rest of a group was deferred. A later `NoSession` would wrongly suggest that
+                // nothing was applied.
+                Some(next) => self.reply_from(table, session, next, |group| group.first < next),
+                None => self.complete_where(session, |it| {
+                    let is_lost = it.sent && it.group.first > 0;
+                    is_lost.then_some(Err(Failure::Unknown(Reason::SessionClosed)))
+                }),
             }
         }
         self.resend();
     }
 
     /// The session table contains new replies for `session`: completes the groups that it covers.
+    #[inline]
     pub(crate) fn on_applied(&mut self, session: u64, table: &SessionTable) {
         let Some(next) = table.next_sequence(session) else { return };
-        while let Some((key, end)) = self.first_from(session, 1)
-            && end <= next
-        {
-            self.complete_from(table, key, end);
-        }
+        self.reply_from(table, session, next, |group| group.end() <= next);
     }
 
     /// The commands of a group were deferred from sequence number `expected` on.
@@ -260,119 +225,115 @@ impl SessionProxy {
         table: &SessionTable,
     ) {
         self.on_applied(header.session, table);
-        while let Some((key, _)) = self.first_from(header.session, 1)
-            && key.first < expected
-        {
-            self.complete_from(table, key, expected);
-        }
+        self.reply_from(table, header.session, expected, |group| group.first < expected);
         self.on_gap(header, expected);
     }
 
-    /// Completes a group with the replies to its commands before sequence number `end`.
-    fn complete_from(&mut self, table: &SessionTable, key: Key, end: u64) {
-        let Some(group) = self.pending.get(&key.arrival) else { return };
-        let count = (end - key.first).min(group.header.count.into()) as u32;
-        let replies = table.outcomes(key.session, key.first, count);
-        let outcome = replies.map_or(GroupOutcome::Forgotten { count }, GroupOutcome::Applied);
-        self.complete(key, Ok(outcome));
+    /// Completes the first groups of `session` while `is_over`, with the replies to their commands
+    /// before sequence number `end`.
+    #[inline]
+    fn reply_from(
+        &mut self,
+        table: &SessionTable,
+        session: u64,
+        end: u64,
+        is_over: impl Fn(&RemoteGroup) -> bool,
+    ) {
+        let Some(queue) = self.sessions.get_mut(&session) else { return };
+        let controls = queue.iter().take_while(|it| it.group.first == 0).count();
+        while queue.get(controls).is_some_and(|it| is_over(&it.group))
+            && let Some(pending) =
+                if controls == 0 { queue.pop_front() } else { queue.remove(controls) }
+        {
+            let first = pending.group.first;
+            let count = (end.min(pending.group.end()) - first) as u32;
+            let reply = self.usage.release(pending, true);
+            match table.outcomes(session, first, count) {
+                Some(replies) => reply.send_replies(self.slot, replies),
+                None => reply.send(Ok((self.slot, GroupOutcome::Forgotten { count }))),
+            }
+        }
     }
 
     /// A group was rejected, since an earlier one is missing. Later groups of the session are
     /// rejected one by one.
     pub(crate) fn on_gap(&mut self, header: &GroupHeader, expected: u64) {
-        let session = header.session;
-        let first = header.first_sequence;
-        let range = Key { session, first, arrival: 0 }..=Key { session, first, arrival: u64::MAX };
-        let keys: Vec<Key> = self.keys.range(range).map(|(key, ())| *key).collect();
-        for key in keys {
-            self.complete(key, Ok(GroupOutcome::Gap { expected }));
-        }
+        self.complete_where(header.session, |it| {
+            (it.group.first == header.first_sequence).then_some(Ok(GroupOutcome::Gap { expected }))
+        });
     }
 
     /// A group was rejected, since its session is not open.
     pub(crate) fn on_no_session(&mut self, session: u64, table: &SessionTable) {
-        while let Some((key, _)) = self.first_from(session, 1) {
-            self.complete(key, Ok(closed(session, table)));
-        }
+        self.complete_where(session, |it| (it.group.first > 0).then(|| Ok(closed(session, table))));
     }
 
     /// A session was opened, renewed or closed. Every command about it is answered with its state,
     /// from which the client can tell whether to send that command again.
     pub(crate) fn on_session_command(&mut self, session: u64, table: &SessionTable) {
-        while let Some((key, _)) = self.first_from(session, 0)
-            && key.first == 0
-        {
-            let outcome = match (table.info(session), table.next_sequence(session)) {
+        self.complete_where(session, |PendingGroup { group, .. }| {
+            (group.first == 0).then(|| match (table.info(session), table.next_sequence(session)) {
                 (Some(info), _) => {
                     Ok(GroupOutcome::Applied(info.id().to_le_bytes().to_vec().into()))
                 }
                 (None, Some(_)) => Ok(GroupOutcome::Applied(Bytes::new())),
-                (None, None) if self.is_too_new(key, table) => {
+                (None, None) if group.opens_named() && !table.is_extended() => {
                     Err(Failure::Rejected(Reason::ProtocolTooOld))
                 }
                 (None, None) => Ok(closed(session, table)),
-            };
-            self.complete(key, outcome);
-        }
+            })
+        });
     }
 
-    /// Whether the group opens a named session, which the protocol does not have yet.
-    fn is_too_new(&self, key: Key, table: &SessionTable) -> bool {
-        let group = self.pending.get(&key.arrival).and_then(|it| take_group(&mut &it.bytes[..]));
-        !table.is_extended() && group.and_then(|it| OpenNamed::decode(control_item(&it)?)).is_some()
-    }
-
-    /// The first pending group of `session` at or after sequence number `first`, and the sequence
-    /// number after its end.
-    fn first_from(&self, session: u64, first: u64) -> Option<(Key, u64)> {
-        let start = Key { session, first, arrival: 0 };
-        let end = Key { session, first: u64::MAX, arrival: u64::MAX };
-        let (key, ()) = self.keys.range(start..=end).next()?;
-        let count = self.pending.get(&key.arrival).map_or(0, |group| group.header.count);
-        Some((*key, key.first.saturating_add(u64::from(count))))
-    }
-
-    fn complete(&mut self, key: Key, outcome: Result<GroupOutcome, Failure>) {
-        self.keys.remove(&key);
-        if let Some(group) = self.pending.remove(&key.arrival) {
-            let bytes = window_bytes(group.header.count, group.bytes.len());
-            self.bytes -= bytes;
-            self.completed += if outcome.is_ok() { bytes } else { 0 };
-            let _ = group.reply.send(outcome.map(|outcome| (self.slot, outcome)));
+    /// Completes each group of `session` for which `verdict` returns an outcome.
+    fn complete_where(
+        &mut self,
+        session: u64,
+        mut verdict: impl FnMut(&PendingGroup) -> Option<Result<GroupOutcome, Failure>>,
+    ) {
+        let Some(queue) = self.sessions.get_mut(&session) else { return };
+        let mut index = 0;
+        while let Some(pending) = queue.get(index) {
+            match verdict(pending).and_then(|outcome| Some((outcome, queue.remove(index)?))) {
+                Some((outcome, pending)) => {
+                    let reply = self.usage.release(pending, outcome.is_ok());
+                    reply.send(outcome.map(|outcome| (self.slot, outcome)));
+                }
+                None => index += 1,
+            }
         }
     }
 
     /// Fails the groups that have expired, and returns how many. This includes groups that were
     /// sent, since their client can get the outcome from another replica.
     pub(crate) fn expire(&mut self, expiry: &Expiry) -> u64 {
-        let verdict = |(arrival, group): (&u64, &PendingGroup)| {
-            Some((*arrival, expiry.of(&group.terms, || group.reply.is_closed())?))
-        };
-        let expired: Vec<_> = self.pending.iter().filter_map(verdict).collect();
-        for (arrival, reason) in &expired {
-            self.fail(*arrival, reason);
-        }
-        // Without a leader nothing else takes them off this queue.
-        if !expired.is_empty() {
-            self.due.retain(|arrival| self.pending.contains_key(arrival));
-        }
-        expired.len() as u64
+        self.fail_where(|it| expiry.of(&it.terms, || it.reply.is_closed()))
     }
 
     /// Fails all groups, because this replica will not apply any more commands.
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
-        while let Some((&arrival, _)) = self.pending.first_key_value() {
-            self.fail(arrival, reason);
-        }
+        self.fail_where(|_| Some(reason.clone()));
     }
 
-    fn fail(&mut self, arrival: u64, reason: &Reason) {
-        let Some(pending) = self.pending.get(&arrival) else { return };
-        let failure = if pending.sent { Failure::Unknown } else { Failure::Rejected };
-        let bytes = pending.bytes.clone();
-        if let Some(group) = take_group(&mut &bytes[..]) {
-            self.complete(Key::of(&group, arrival), Err(failure(reason.clone())));
+    fn fail_where(&mut self, verdict: impl Fn(&PendingGroup) -> Option<Reason>) -> u64 {
+        let before = self.usage.groups;
+        let is_affected = |queue: &VecDeque<_>| queue.iter().any(|it| verdict(it).is_some());
+        let affected = self.sessions.iter().filter(|(_, queue)| is_affected(queue));
+        for session in Vec::from_iter(affected.map(|(session, _)| *session)) {
+            self.complete_where(session, |it| {
+                let failure = if it.sent { Failure::Unknown } else { Failure::Rejected };
+                Some(Err(failure(verdict(it)?)))
+            });
         }
+        self.sessions.retain(|_, queue| !queue.is_empty());
+
+        // Without a leader nothing else takes them off this queue.
+        if self.usage.groups < before {
+            let mut left = Vec::from_iter(self.sessions.values().flatten().map(|it| it.arrival));
+            left.sort_unstable();
+            self.due.retain(|key| left.binary_search(&key.arrival).is_ok());
+        }
+        (before - self.usage.groups) as u64
     }
 }
 
@@ -380,10 +341,12 @@ impl SessionProxy {
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
     use super::*;
+    use crate::client::port_client::{Letter, PortClient, PortOutcome};
     use crate::node::requests::sessions::fixtures::{expiry, items};
     use bytes::{BufMut, BytesMut};
+    use quorate_consensus::batch::{Group, SessionCommand, take_group};
     use quorate_consensus::session::Admission;
-    use tokio::sync::oneshot;
+    use std::task::Waker;
 
     fn group(session: u64, first: u64, texts: &[&str]) -> (Group<'static>, Bytes) {
         let commands = items(texts);
@@ -392,10 +355,40 @@ mod tests {
         header.encode(&mut out);
         out.put_slice(&commands);
         let bytes = out.freeze();
-        (parse(bytes.to_vec().leak()).unwrap(), bytes)
+        (take_group(&mut &*bytes.to_vec().leak()).unwrap(), bytes)
     }
 
-    type Receiver = oneshot::Receiver<Result<(Slot, GroupOutcome), Failure>>;
+    struct Receiver(PortClient);
+
+    impl Receiver {
+        fn try_recv(&mut self) -> Result<PortOutcome, ()> {
+            let mut letters = Vec::new();
+            self.0.take(&mut letters);
+            match letters.pop().ok_or(())? {
+                Letter::Applied(_, slot, items) => {
+                    Ok(Ok((slot, GroupOutcome::Applied(items.into()))))
+                }
+                Letter::Group(_, outcome) => Ok(outcome),
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    fn parse(bytes: &[u8]) -> Option<RemoteGroup> {
+        RemoteGroup::parse(Bytes::copy_from_slice(bytes))
+    }
+
+    /// Sends up to `count` groups, and returns their sizes.
+    fn send(proxy: &mut SessionProxy, count: usize) -> Vec<u32> {
+        let mut sent = Vec::new();
+        proxy.send_due(|group| (sent.len() < count).then(|| sent.push(group.count)).is_some());
+        sent
+    }
+
+    fn channel() -> (PortReply, Receiver) {
+        let client = PortClient::new(Waker::noop().clone());
+        (client.reply(1, false), Receiver(client))
+    }
 
     fn submit(
         proxy: &mut SessionProxy,
@@ -404,9 +397,9 @@ mod tests {
         texts: &[&str],
         at: u64,
     ) -> Receiver {
-        let (reply, receiver) = oneshot::channel();
-        let (group, bytes) = group(session, first, texts);
-        proxy.submit(&group, bytes, reply, Terms::new(Nanos::from_millis(100 + at)), Nanos(0));
+        let (reply, receiver) = channel();
+        let group = parse(&group(session, first, texts).1).unwrap();
+        proxy.submit(group, reply, Terms::new(Nanos::from_millis(100 + at)), Nanos(0));
         receiver
     }
 
@@ -437,10 +430,7 @@ mod tests {
 
         let mut covered = submit(&mut proxy, 7, 1, &["a"], 0);
         let mut closed = submit(&mut proxy, 8, 1, &["b"], 0);
-        for _ in 0..2 {
-            proxy.next_due().unwrap();
-            proxy.on_sent();
-        }
+        assert_eq!(send(&mut proxy, 2), [1, 1]);
         let mut unsent = submit(&mut proxy, 9, 1, &["c"], 0);
         proxy.on_restored(&table);
 
@@ -448,7 +438,7 @@ mod tests {
         assert_eq!(outcome, GroupOutcome::Applied(Bytes::from_static(b"done")));
         let unknown = closed.try_recv().unwrap().unwrap_err();
         assert_eq!(unknown, Failure::Unknown(Reason::SessionClosed));
-        assert!(unsent.try_recv().is_err() && proxy.next_due().is_some());
+        assert!(unsent.try_recv().is_err() && send(&mut proxy, 9) == [1]);
     }
 
     // Rules S7, S9.
@@ -477,8 +467,7 @@ mod tests {
         let mut table = table(7);
         let mut one = submit(&mut proxy, 7, 1, &["a", "b"], 0);
         let mut two = submit(&mut proxy, 7, 3, &["c"], 0);
-        assert_eq!(proxy.next_due().unwrap().1, 2);
-        proxy.on_sent();
+        assert_eq!(send(&mut proxy, 1), [2]);
 
         apply(&mut table, 7, 1, &["a", "b"]);
         proxy.on_applied(7, &table);
@@ -488,8 +477,8 @@ mod tests {
         let mut again = submit(&mut proxy, 7, 1, &["x", "y"], 0);
         proxy.on_applied(7, &table);
         assert_eq!(again.try_recv().unwrap().unwrap().1, GroupOutcome::Applied(items(&["a", "b"])));
-        assert_eq!(proxy.pending.len(), 1);
-        assert_eq!(proxy.next_due().unwrap().1, 1, "a completed group is not sent");
+        assert_eq!(proxy.usage.groups, 1);
+        assert_eq!(send(&mut proxy, 9), [1], "a completed group is not sent");
     }
 
     #[test]
@@ -504,14 +493,14 @@ mod tests {
 
         let mut lost = submit(&mut proxy, 8, 5, &["e"], 0);
         let open = SessionCommand::Open { session: 8, owner: 0, idle_ms: 5 }.to_group();
-        let (reply, mut opened) = oneshot::channel();
-        proxy.submit(&parse(&open).unwrap(), open.clone(), reply, Terms::new(Nanos(0)), Nanos(0));
+        let (reply, mut opened) = channel();
+        proxy.submit(parse(&open).unwrap(), reply, Terms::new(Nanos(0)), Nanos(0));
         proxy.on_no_session(8, &table);
         assert_eq!(lost.try_recv().unwrap().unwrap().1, GroupOutcome::NoSession);
         assert!(opened.try_recv().is_err());
         proxy.on_session_command(8, &self::table(8));
         assert_eq!(opened.try_recv().unwrap().unwrap().1, GroupOutcome::Applied(Bytes::new()));
-        assert!(proxy.pending.is_empty() && proxy.keys.is_empty() && proxy.bytes == 0);
+        assert!(proxy.is_empty() && proxy.usage.bytes == 0);
     }
 
     #[test]
@@ -519,14 +508,13 @@ mod tests {
         let mut proxy = SessionProxy::new(Nanos(0));
         let mut sent = submit(&mut proxy, 7, 1, &["a"], 0);
         let mut kept = submit(&mut proxy, 7, 2, &["b"], 1);
-        proxy.next_due();
-        proxy.on_sent();
+        send(&mut proxy, 1);
 
         assert_eq!([99, 101].map(|ms| proxy.expire(&expiry(ms))), [0, 2]);
         let failed = |receiver: &mut Receiver| receiver.try_recv().unwrap().unwrap_err();
         assert_eq!(failed(&mut sent), Failure::Unknown(Reason::NoLeader));
         assert_eq!(failed(&mut kept), Failure::Rejected(Reason::NoLeader));
-        assert!(proxy.next_due().is_none() && proxy.keys.is_empty());
+        assert!(!proxy.is_due() && proxy.sessions.is_empty());
     }
 
     #[test]
