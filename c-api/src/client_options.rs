@@ -4,7 +4,7 @@ use crate::arguments::{output, string};
 use crate::error::{Code, Error, Result, entry, free};
 use crate::options::{Parsed, check_address, invalid, parse_secret, set_option};
 use quorate::client::{ClientNetwork, Prefer};
-use quorate::config::{parse_duration, parse_timeout, read_secret};
+use quorate::config::{parse_duration, parse_timeout};
 use quorate::tls::ClientTls;
 use std::ffi::c_char;
 use std::mem::MaybeUninit;
@@ -29,7 +29,7 @@ impl ClientOptions {
         let options = &mut self.inner;
         match name {
             "secret" => options.secret = Some(parse_secret(value)?),
-            "secret_file" => options.secret = Some(read_secret(value)?),
+            "secret_file" => options.read_secret(value)?,
             "tls_ca" => self.tls_ca = Some(absolute(value)?),
             "tls_certificate" => self.tls_certificate = Some(absolute(value)?),
             "tls_key" => self.tls_key = Some(absolute(value)?),

@@ -112,8 +112,8 @@ impl From<Failure> for Error {
                 QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
                 LogFailed | NotDurable | Retired | StateMachineFailed | Diverged
                 | ReplayDiffers(_) | Unhealthy(_) => Code::QUORATE_REPLICA_FAILED,
-                NotDiverged | InvalidAddress(_) | InvalidSession(_) | Privileged | Undecodable
-                | WrongType(_) => Code::QUORATE_INVALID,
+                NotDiverged | InvalidAddress(_) | InvalidSession(_) | Privileged | Forbidden
+                | Undecodable | WrongType(_) => Code::QUORATE_INVALID,
                 Stopped => Code::QUORATE_STOPPED,
                 Members(_)
                 | NotMember(_)

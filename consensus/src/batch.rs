@@ -300,6 +300,39 @@ impl<'a> OpenNamed<'a> {
     }
 }
 
+/// Ends a named session at an operator's request. It is sent in a [`CONTROL_SESSION`] group, and has
+/// no effect before [`PROTOCOL_ONE_GRACE`](crate::PROTOCOL_ONE_GRACE).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EndSession<'a> {
+    /// The session's visible ID, so that a late copy cannot end a successor.
+    pub id: u64,
+    /// The session's name.
+    pub name: &'a str,
+}
+
+impl<'a> EndSession<'a> {
+    const TAG: u8 = 11;
+
+    /// Encodes a group that contains only this command.
+    #[must_use]
+    pub fn to_group(&self) -> Bytes {
+        let mut item = BytesMut::new();
+        put_item(
+            &mut item,
+            &[&[Self::TAG], &self.id.to_le_bytes()[..], self.name.as_bytes()].concat(),
+        );
+        control_group(&item)
+    }
+
+    /// Decodes an item's content. Returns `None` if it is not this command.
+    #[must_use]
+    pub fn decode(item: &'a [u8]) -> Option<Self> {
+        let mut rest = item.strip_prefix(&[Self::TAG])?;
+        let id = rest.try_get_u64_le().ok()?;
+        Some(Self { id, name: str::from_utf8(rest).ok()? })
+    }
+}
+
 fn take_text<'a>(bytes: &mut &'a [u8]) -> Option<&'a str> {
     str::from_utf8(take_item(bytes)?).ok()
 }
@@ -541,6 +574,14 @@ impl SessionCommand {
         let mut command = BytesMut::with_capacity(24);
         self.encode(&mut command);
         control_group(&command)
+    }
+
+    /// Encodes a [`CONTROL_SESSION`] group of several commands.
+    pub fn encode_group(commands: impl Iterator<Item = Self>, out: &mut BytesMut) {
+        let (mut items, mut count) = (BytesMut::new(), 0);
+        commands.inspect(|_| count += 1).for_each(|command| command.encode(&mut items));
+        GroupHeader::new(CONTROL_SESSION, 0, count, items.len() as u32).encode(out);
+        out.put_slice(&items);
     }
 
     /// Decodes the content of an item. None for invalid bytes.

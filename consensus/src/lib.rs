@@ -114,5 +114,5 @@ pub use stamp::Stamp;
 pub use types::{Ballot, Entry, FirstRound, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};
 pub use version::{
     PROTOCOL_CANONICAL, PROTOCOL_FIRST, PROTOCOL_KEPT_NAMES, PROTOCOL_NAMED_DATA, PROTOCOL_NEWEST,
-    PROTOCOL_SESSIONS, Versions,
+    PROTOCOL_ONE_GRACE, PROTOCOL_SESSIONS, Versions,
 };

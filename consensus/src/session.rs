@@ -30,12 +30,16 @@
 //! sessions (rule S10). Deriving the ID from the slot that opens the session would make this list
 //! unnecessary, but would delay each client's first command.
 
+mod clock;
 mod image;
 mod limits;
 mod named;
+mod order;
 
 pub use limits::{CLIENT_SESSIONS_MAX, CLOSED_MAX, SESSIONS_MAX, TABLE_BYTES_MAX};
-pub use named::{Ended, NAME_BYTES_MAX, NAMED_SESSIONS_MAX, SessionChange, SessionInfo, TTL_MIN};
+pub use named::{
+    Ended, NAME_BYTES_MAX, NAMED_SESSIONS_MAX, OpenSession, SessionChange, SessionInfo, TTL_MIN,
+};
 
 use crate::batch::{GroupHeader, SessionCommand, put_item, take_item};
 use crate::{ReplyPayload, Slot, Value, ensures, old, requires};
@@ -43,6 +47,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{Bytes, BytesMut};
 use named::{Named, Names};
+use order::Orders;
 
 /// The idle limit for a session that is tied to a leadership. Only the next leader's barrier closes
 /// such a session.
@@ -98,6 +103,8 @@ struct Session {
     /// The slot of the session's last group, and the value of `bytes` at its first group in that
     /// slot. This is meaningless in later slots, so checkpoints leave it out.
     backlog: (Slot, usize),
+    /// Whether it is in [`Orders::silent`].
+    is_silent: bool,
     /// Only while the session is open.
     named: Option<Box<Named>>,
     /// Why a named session was closed.
@@ -121,7 +128,10 @@ pub struct SessionTable {
     is_extended: bool,
     /// Whether the commands of remote clients are deferred in the slot being applied.
     is_full: bool,
+    /// The protocol version that is active in the slot being applied.
+    protocol: u16,
     names: Names,
+    orders: Orders,
 }
 
 impl SessionTable {
@@ -135,6 +145,11 @@ impl SessionTable {
     #[inline]
     pub fn extend(&mut self) {
         self.is_extended = true;
+    }
+
+    /// Sets the protocol version whose rules apply. Checkpoints leave it out.
+    pub fn set_protocol(&mut self, protocol: u16) {
+        self.protocol = protocol;
     }
 
     /// Whether [`SessionTable::extend`] has been called.
@@ -160,11 +175,11 @@ impl SessionTable {
     /// It is as full as this table, so it admits and defers the same groups.
     #[must_use]
     pub fn only(&self, numbers: impl IntoIterator<Item = u64>) -> Self {
-        let Self { bytes, is_extended, .. } = *self;
-        let mut table = Self { bytes, is_extended, ..Self::restored(self.times()) };
+        let Self { bytes, is_extended, protocol, .. } = *self;
+        let mut table = Self { bytes, is_extended, protocol, ..Self::restored(self.times()) };
         for number in numbers {
-            if let Some(session) = self.get(number) {
-                table.sessions.entry(number).or_insert_with(|| session.clone());
+            if let Some(session) = self.get(number).filter(|_| table.get(number).is_none()) {
+                table.insert(number, session.clone());
             }
         }
         table
@@ -184,6 +199,7 @@ impl SessionTable {
         let Some(session) = self.sessions.get_mut(&number).filter(|it| it.is_open()) else {
             return;
         };
+        self.orders.remove(number, session);
         session.next_sequence = 0;
         let last_used = session.last_used;
         self.bytes -= session.drop_below(u64::MAX);
@@ -204,20 +220,17 @@ impl SessionTable {
         }
     }
 
-    /// Closes all open sessions selected by `ends`, and returns how many there were.
-    fn close_where(&mut self, ends: impl Fn(&Session) -> bool, why: Ended) -> usize {
-        let open = self.sessions.iter().filter(|(_, session)| session.is_open());
-        let ending = open.filter(|(_, session)| ends(session)).map(|(number, _)| *number);
-        let ending: alloc::vec::Vec<u64> = ending.collect();
-        ending.iter().for_each(|number| self.close(*number, why));
-        ending.len()
+    /// Closes the replicas' sessions that `ends` selects.
+    fn close_of_replicas(&mut self, ends: impl Fn(&Session) -> bool, why: Ended) {
+        let ending = self.orders.replicas.iter().copied().filter(|it| ends(&self.sessions[it]));
+        alloc::vec::Vec::from_iter(ending).into_iter().for_each(|number| self.close(number, why));
     }
 
     /// Closes the sessions that were tied to earlier leaderships (rule S11), and gives named
     /// sessions time to reconnect (rule S21). Call this when a no-op is chosen, since only a new
     /// leader proposes one.
     pub fn end_epoch(&mut self) {
-        self.close_where(|session| session.idle_ms == EPOCH_IDLE_MS, Ended::Closed);
+        self.close_of_replicas(|session| session.idle_ms == EPOCH_IDLE_MS, Ended::Closed);
         // We don't know when the last leader was lost, so no session counts as overdue.
         self.on_outage(0);
     }
@@ -251,11 +264,15 @@ impl SessionTable {
         if self.expires_ms == 0 || self.now_ms < self.expires_ms {
             return 0;
         }
-        let now = self.now_ms;
-        let is_idle = |session: &Session| session.expires_ms().is_some_and(|at| at <= now);
-        let closed = self.close_where(is_idle, Ended::Expired);
-        let open = self.sessions.values().filter(|session| session.is_open());
-        self.expires_ms = open.filter_map(Session::expires_ms).min().unwrap_or(0);
+        let mut closed = 0;
+        self.expires_ms = loop {
+            let expires_ms = |number| self.sessions[&number].expires_ms().unwrap_or(0);
+            match self.orders.expiring.first(expires_ms) {
+                Some((at, number)) if at <= self.now_ms => self.close(number, Ended::Expired),
+                first => break first.map_or(0, |(at, _)| at),
+            }
+            closed += 1;
+        };
         closed
     }
 
@@ -298,7 +315,7 @@ impl SessionTable {
         }
 
         if owner != 0 {
-            self.close_where(|session| session.owner == owner, Ended::Fenced);
+            self.close_of_replicas(|session| session.owner == owner, Ended::Fenced);
         }
         self.make_room();
 
@@ -306,7 +323,7 @@ impl SessionTable {
         if let Some(at) = session.expires_ms() {
             self.expires_ms = if self.expires_ms == 0 { at } else { self.expires_ms.min(at) };
         }
-        self.sessions.insert(number, session);
+        self.insert(number, session);
     }
 
     /// Decides whether to apply a group. Also drops the replies that its session has acknowledged,
@@ -326,6 +343,9 @@ impl SessionTable {
         );
         session.last_used = slot;
         session.last_used_ms = now_ms;
+        if session.is_silent {
+            self.orders.reactivate(group.session, session);
+        }
         if let Some(named) = &mut session.named {
             // Rule S20: it skips nothing.
             self.names.renew(group.session, named);
@@ -428,6 +448,7 @@ impl Session {
             outcomes: VecDeque::new(),
             bytes: 0,
             backlog: (Slot::ZERO, 0),
+            is_silent: false,
             named: None,
             ended: None,
         }

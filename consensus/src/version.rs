@@ -23,6 +23,10 @@ pub const PROTOCOL_CANONICAL: u16 = 5;
 /// (rule S22).
 pub const PROTOCOL_KEPT_NAMES: u16 = 5;
 
+/// The protocol version from which a named session gets one grace period per renewal, needs no
+/// timestamps while it is renewed (rule S21), and can be ended by an operator.
+pub const PROTOCOL_ONE_GRACE: u16 = 5;
+
 /// The newest protocol version that this release supports. A leader activates it once all members
 /// support it (rule V2).
 ///

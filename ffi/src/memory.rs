@@ -99,7 +99,7 @@ impl SharedMemory {
     /// As [`SharedMemory::copy_out`], but appends to `into`, without zeroing that memory first.
     ///
     /// # Panics
-    /// If the range is out of bounds, or longer than the next chunk of `into`.
+    /// If the range is out of bounds, or `into` cannot take it.
     #[inline]
     pub fn append_out(&self, offset: usize, length: usize, into: &mut impl BufMut) {
         self.check(offset, length);
@@ -113,12 +113,17 @@ impl SharedMemory {
             return;
         }
 
-        let from = self.map.as_ptr().wrapping_add(offset);
-        let to = &mut into.chunk_mut()[..length];
-        // SAFETY: as in `copy_out`; the target is an exclusive slice of this length.
-        unsafe { copy_racing(from, to.as_mut_ptr(), length) };
-        // SAFETY: this many bytes of the chunk must be initialized. The copy wrote them.
-        unsafe { into.advance_mut(length) };
+        assert!(length <= into.remaining_mut(), "the buffer is too short");
+        let mut copied = 0;
+        while copied < length {
+            let (from, to) = (self.map.as_ptr().wrapping_add(offset + copied), into.chunk_mut());
+            let count = to.len().min(length - copied);
+            // SAFETY: as in `copy_out`; the target is an exclusive slice of at least this length.
+            unsafe { copy_racing(from, to.as_mut_ptr(), count) };
+            // SAFETY: this many bytes of the chunk must be initialized. The copy wrote them.
+            unsafe { into.advance_mut(count) };
+            copied += count;
+        }
     }
 
     /// Copies bytes in. Concurrent reads and writes of the same range are allowed.
@@ -416,7 +421,6 @@ mod tests {
             memory.copy_out(offset, &mut found[offset..][..length]);
             assert_eq!(found, expected, "{length} bytes out");
             let mut appended = bytes::BytesMut::from(&expected[..offset]);
-            appended.reserve(length);
             memory.append_out(offset, length, &mut appended);
             assert_eq!(appended, expected[..offset + length], "{length} bytes appended");
         }

@@ -85,12 +85,9 @@ pub fn round_trip_time(socket: impl AsFd) -> io::Result<Duration> {
 /// Those of recv(2).
 #[inline]
 pub fn receive(socket: impl AsFd, buffer: &mut impl BufMut) -> io::Result<usize> {
-    let space = buffer.chunk_mut();
-    let descriptor = socket.as_fd().as_raw_fd();
-    // SAFETY: the kernel may write `space.len()` bytes at this pointer, which we borrow
-    // exclusively.
-    let length = unsafe { libc::recv(descriptor, space.as_mut_ptr().cast(), space.len(), 0) };
-    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
+    // SAFETY: nothing may write uninitialized bytes to this slice, and only the kernel writes.
+    let space = unsafe { buffer.chunk_mut().as_uninit_slice_mut() };
+    let (_, length) = rustix::net::recv(socket, space, rustix::net::RecvFlags::empty())?;
     // SAFETY: this many bytes of the chunk must be initialized, and the kernel has written them.
     unsafe { buffer.advance_mut(length) };
     Ok(length)

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
 use quorate_ffi::thread::CpuMask;
 use quorate_pmem_log::{Log, LogOptions, SyncDriver, open_medium};
+use quorate_replica::SubscriptionFilter;
 use quorate_replica::{LeaderEligibility, Node, RestoredBackup, Runner};
 use quorate_transport::Transport;
 use std::collections::BTreeMap;
@@ -66,6 +67,7 @@ pub struct Builder {
     leader_eligible: Option<LeaderEligibility>,
     describer: Option<Describer>,
     privileged: Option<CommandFilter>,
+    subscription_filter: Option<SubscriptionFilter>,
     /// The mutex is only there to make the builder `Sync`.
     pub(crate) front_end: Option<Mutex<Box<dyn crate::front_end::FrontEnd>>>,
 }
@@ -179,6 +181,7 @@ impl Replica {
             leader_eligible: None,
             describer: None,
             privileged: None,
+            subscription_filter: None,
             front_end: None,
         }
     }
@@ -485,6 +488,21 @@ impl Builder {
         self
     }
 
+    /// Lets a [`Client`](crate::Client) subscribe to a topic only if `allows` returns true for its
+    /// [principal](crate::Context::principal) and the topic. Otherwise its feed fails with
+    /// [`crate::Reason::Forbidden`]. By default, every client can subscribe to every topic.
+    ///
+    /// `allows` runs on a thread that serves many clients, so it must not block. It is asked again
+    /// after each MiB of events, and when the client reconnects.
+    #[must_use]
+    pub fn allow_subscriptions(
+        mut self,
+        allows: impl Fn(Option<&str>, &str) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.subscription_filter = Some(SubscriptionFilter(Arc::new(allows)));
+        self
+    }
+
     /// Runs your service's event loop on the replica's thread, which saves two thread switches per
     /// command. This is not available for shards.
     #[must_use]
@@ -696,6 +714,7 @@ impl Builder {
         options.internal.seed = crate::random();
         options.internal.describer = self.describer;
         options.internal.privileged = self.privileged;
+        options.internal.subscription_filter.clone_from(&self.subscription_filter);
 
         let limit = crate::members::Configuration::ADDRESS_BYTES_MAX;
         if self.member_data.values().any(|data| data.len() > limit) {

@@ -222,7 +222,7 @@ pub mod durable {
 pub mod session {
     #[cfg(feature = "client")]
     pub use crate::remote::Opening;
-    pub use quorate_consensus::session::{Ended, SessionInfo};
+    pub use quorate_consensus::session::{Ended, OpenSession, SessionInfo};
     pub use quorate_replica::SessionRequest;
 }
 

@@ -237,6 +237,8 @@ pub struct Internals {
     pub describer: Option<Describer>,
     /// Recognizes the commands that remote clients may not propose.
     pub privileged: Option<CommandFilter>,
+    /// Decides which topics remote clients may subscribe to.
+    pub subscription_filter: Option<crate::SubscriptionFilter>,
     /// Replaces the 30 s after which a peer's checkpoint or snapshot counts as hung (rules K17 and
     /// K18), so that tests don't have to wait that long.
     pub hang_timeout: Option<Duration>,

@@ -445,6 +445,7 @@ impl Transport for RdmaTransport {
     }
 
     fn append_out(&self, region: RegionId, offset: usize, length: usize, into: &mut BytesMut) {
+        into.reserve(length);
         self.regions.memory(region).append_out(offset, length, into);
     }
 

@@ -170,6 +170,7 @@ impl Replication<'_> {
         self.state.outbox.notify(Notice::Leading(ballot));
         self.state.peers.mark_rows_due();
         self.advance_commit();
+        self.reads.retry_forwarded_reads(self.state);
     }
 
     /// See [`Paxos::propose`](super::Paxos::propose).

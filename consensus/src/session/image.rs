@@ -1,6 +1,7 @@
 //! How the session table is encoded in checkpoints. The sessions are written one after another, in
 //! order of their IDs.
 
+use super::clock::Outage;
 use super::named::Named;
 use super::{Ended, Outcomes, Session, SessionInfo, SessionTable};
 use crate::Slot;
@@ -43,6 +44,18 @@ impl SessionTable {
         (self.names.clock_ms, self.names.last_id) = (clock_ms, last_id);
     }
 
+    /// The clock of the named sessions and their last ID at the last outage, if the table has noted
+    /// one (rule S21).
+    #[must_use]
+    pub fn last_outage(&self) -> Option<[u64; 2]> {
+        self.names.outage.map(|Outage { clock_ms, last_id }| [clock_ms, last_id])
+    }
+
+    /// The inverse of [`SessionTable::last_outage`].
+    pub fn restore_last_outage(&mut self, [clock_ms, last_id]: [u64; 2]) {
+        self.names.outage = Some(Outage { clock_ms, last_id });
+    }
+
     /// Appends the first session with an ID above `after`. Returns its ID.
     ///
     /// Little endian:
@@ -51,7 +64,8 @@ impl SessionTable {
     /// ID u64, owner u16, next sequence number u64 (0: closed)
     /// last use: slot u64 and time u64; idle limit u64; count u32
     /// first u64, count u32, length u32, replies      (`count` times)
-    /// named and open: 1 u8, visible ID u64, deadline u64, is held u8, its `OpenNamed`
+    /// named and open: 1 u8, visible ID u64, deadline u64, flags u8, its `OpenNamed`
+    /// flags: 1 is held, 2 has had its grace period
     /// named and closed: 2 u8, reason u8
     /// ```
     pub fn put_next(&self, after: u64, out: &mut BytesMut) -> Option<u64> {
@@ -94,6 +108,7 @@ impl SessionTable {
             outcomes: VecDeque::new(),
             bytes: 0,
             backlog: (Slot::ZERO, 0),
+            is_silent: false,
             named: None,
             ended: None,
         };
@@ -143,18 +158,18 @@ impl SessionTable {
             self.closed.insert((session.last_used, number));
         }
         self.bytes += session.bytes;
-        self.sessions.insert(number, session);
+        self.insert(number, session);
         Some(())
     }
 }
 
 impl Named {
     fn encode(&self, session: u64, out: &mut BytesMut) {
-        let Self { ref info, ttl_ms, deadline_ms, after, is_held } = *self;
+        let Self { ref info, ttl_ms, deadline_ms, after, is_held, is_in_grace } = *self;
         out.put_u8(OPEN);
         out.put_u64_le(info.id());
         out.put_u64_le(deadline_ms);
-        out.put_u8(is_held.into());
+        out.put_u8(u8::from(is_held) | u8::from(is_in_grace) << 1);
         OpenNamed { session, ttl_ms, after, name: info.name(), principal: info.principal() }
             .encode(out);
     }
@@ -162,10 +177,11 @@ impl Named {
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let id = bytes.try_get_u64_le().ok()?;
         let deadline_ms = bytes.try_get_u64_le().ok()?;
-        let is_held = bytes.try_get_u8().ok()? != 0;
+        let flags = bytes.try_get_u8().ok()?;
+        let (is_held, is_in_grace) = (flags & 1 != 0, flags & 2 != 0);
         let OpenNamed { ttl_ms, after, name, principal, .. } = OpenNamed::decode(bytes)?;
         let info = SessionInfo::new(id, name, principal);
-        Some(Self { info, ttl_ms, deadline_ms, after, is_held })
+        Some(Self { info, ttl_ms, deadline_ms, after, is_held, is_in_grace })
     }
 }
 

@@ -7,7 +7,9 @@
 //! Entries from before [`PROTOCOL_SESSIONS`](crate::PROTOCOL_SESSIONS) were applied with lower
 //! limits that protected nobody. A replay has to reproduce their results, so both sets are here.
 
+use super::order::Orders;
 use super::{EPOCH_IDLE_MS, Ended, Session, SessionTable};
+use alloc::collections::BTreeSet;
 
 /// The maximum number of open sessions of clients without a name. Opening another one closes the
 /// least recently used of them.
@@ -26,7 +28,7 @@ const SILENT_MS: u64 = 10_000;
 const FULL_BYTES: usize = 4 * TABLE_BYTES_MAX;
 
 impl Session {
-    fn is_of_replica(&self) -> bool {
+    pub(super) fn is_of_replica(&self) -> bool {
         self.owner != 0 || self.idle_ms == EPOCH_IDLE_MS
     }
 }
@@ -56,27 +58,40 @@ impl SessionTable {
     #[cold]
     fn drop_largest(&mut self) -> bool {
         let silent_ms = if self.is_extended { SILENT_MS } else { 0 };
-        let is_silent =
-            |it: &&mut Session| self.now_ms.saturating_sub(it.last_used_ms) >= silent_ms;
-        let largest = self.sessions.values_mut().filter(is_silent).max_by_key(|it| it.bytes);
-        let dropped = largest.map_or(0, |session| session.drop_below(u64::MAX));
-        self.bytes -= dropped;
-        dropped > 0
+        let Some(used_by_ms) = self.now_ms.checked_sub(silent_ms) else { return false };
+        let Self { sessions, orders, .. } = self;
+        while let Some((used_ms, number)) = orders.active.first(|it| sessions[&it].last_used_ms)
+            && used_ms <= used_by_ms
+            && let Some(session) = sessions.get_mut(&number)
+        {
+            session.is_silent = true;
+            orders.active.remove(number);
+            orders.silent.insert((session.bytes, number));
+        }
+
+        let Some(&(1.., number)) = orders.silent.last() else { return false };
+        let Some(session) = sessions.get_mut(&number) else { return false };
+        orders.reactivate(number, session);
+        // It may have been opened again, or have been silent by the rules of an older protocol.
+        if session.last_used_ms <= used_by_ms {
+            self.bytes -= session.drop_below(u64::MAX);
+        }
+        true
     }
 
     /// Closes a session if the table has no room for another.
     pub(super) fn make_room(&mut self) {
-        let limit = if self.is_extended { CLIENT_SESSIONS_MAX } else { SESSIONS_MAX };
-        if self.len() < limit {
+        let Self { sessions, orders: Orders { evictable, replicas, .. }, .. } = self;
+        let (limit, replicas) = match self.is_extended {
+            true => (CLIENT_SESSIONS_MAX, &BTreeSet::new()),
+            false => (SESSIONS_MAX, &*replicas),
+        };
+        if evictable.len() + replicas.len() < limit {
             return;
         }
-        let is_protected = |it: &Session| it.is_of_replica() || it.named.is_some();
-        let candidates = || {
-            let open = self.sessions.iter().filter(|(_, session)| session.is_open());
-            open.filter(|(_, session)| !(self.is_extended && is_protected(session)))
-        };
-        let oldest = candidates().min_by_key(|(number, session)| (session.last_used, **number));
-        if let Some((&oldest, _)) = oldest.filter(|_| candidates().count() >= limit) {
+        let used = |number| sessions[&number].last_used.0;
+        let others = replicas.iter().map(|number| (used(*number), *number));
+        if let Some((_, oldest)) = others.chain(evictable.first(used)).min() {
             self.close(oldest, Ended::TooMany);
         }
     }

@@ -2,24 +2,18 @@
 //!
 //! They are rows of the same table as all other sessions. A name adds three things: the session
 //! never skips a command, it ends an earlier session of the same name, and it has a time to live.
-//!
-//! # Why the time to live has its own clock
-//!
-//! Replicated time also passes while nothing can commit, when no client can renew its session. The
-//! leader therefore commits a timestamp several times per time to live, and a longer step between
-//! two timestamps does not count in full. A slow cluster still ends a dead client's session, only
-//! later. After an election or a real outage clients also have to find a replica again, so every
-//! session then starts over. A long gap only extends sessions that were not overdue when it began.
-//! Otherwise no session would ever expire in a cluster whose commits all take that long.
 
+use super::clock::Outage;
 use super::{Session, SessionTable};
-use crate::batch::OpenNamed;
-use crate::{PROTOCOL_KEPT_NAMES, Slot};
+use crate::batch::{EndSession, OpenNamed};
+use crate::{PROTOCOL_KEPT_NAMES, PROTOCOL_ONE_GRACE, Slot};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
+use core::ops::Bound;
 use core::time::Duration;
 
 /// The maximum number of named sessions. None is ever evicted, so further ones are refused.
@@ -28,21 +22,6 @@ pub const NAMED_SESSIONS_MAX: usize = 65_536;
 pub const NAME_BYTES_MAX: usize = 256;
 /// The shortest time to live that a client may ask for.
 pub const TTL_MIN: Duration = Duration::from_millis(50);
-
-/// The leader commits this many timestamps within the shortest time to live.
-const TICKS_PER_TTL: u64 = 8;
-const TICK_MS_MIN: u64 = 5;
-const TICK_MS_MAX: u64 = 250;
-/// A longer step between two timestamps is an outage.
-const OUTAGE_MS: u64 = 1_000;
-/// The time that clients get to reconnect after an outage, in addition to their time to live. It
-/// covers one replica that accepts the connection and stays silent, and one that is frozen.
-const RECONNECT_MS: u64 = 3_000;
-/// An outage gives back at most this much of a time to live. Otherwise an election now and then
-/// would keep a long session alive forever.
-const RESTART_MS_MAX: u64 = 10_000;
-/// Further sessions expire in the next slot, so that their callbacks cannot block a replica.
-const EXPIRIES_PER_SLOT: usize = 1_000;
 
 /// A named session, as the state machine sees it. Clones are cheap.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,7 +75,7 @@ pub enum Ended {
     Expired = 2,
     /// Another session of the same name was opened.
     Fenced = 3,
-    /// The state machine has ended it.
+    /// The state machine or an operator has ended it.
     Revoked = 4,
     /// The state has moved to a new cluster, through a restore or a recovery.
     NewCluster = 5,
@@ -121,13 +100,34 @@ impl fmt::Display for Ended {
             Self::Closed => f.write_str("it was closed, or one of its commands failed"),
             Self::Expired => f.write_str("it was not renewed within its time to live"),
             Self::Fenced => f.write_str("another session of the same name was opened"),
-            Self::Revoked => f.write_str("the state machine ended it or refused a command"),
+            Self::Revoked => {
+                f.write_str("the state machine or an operator ended it, or a command was refused")
+            }
             Self::NewCluster => f.write_str("the cluster was restored or recovered"),
             Self::TooMany => {
                 write!(f, "the cluster has its limit of {NAMED_SESSIONS_MAX} sessions")
             }
         }
     }
+}
+
+/// An open named session, as an operator sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct OpenSession {
+    /// See [`SessionInfo::id`].
+    pub id: u64,
+    /// See [`SessionInfo::name`].
+    pub name: String,
+    /// See [`SessionInfo::principal`].
+    pub principal: Option<String>,
+    /// Whether the state machine keeps it, so that it has no client.
+    pub is_kept: bool,
+    /// Its time to live.
+    pub ttl_ms: u64,
+    /// The replicated time of its last command or renewal.
+    pub renewed_at_ms: u64,
 }
 
 /// What the state machine has to be told.
@@ -150,6 +150,8 @@ pub(super) struct Named {
     pub(super) after: Slot,
     /// Whether the state machine has opened it. Such a session has no client and no commands.
     pub(super) is_held: bool,
+    /// Whether an outage has moved its deadline since its last renewal.
+    pub(super) is_in_grace: bool,
 }
 
 /// The clock of the named sessions, and indexes into the table.
@@ -158,8 +160,9 @@ pub(super) struct Names {
     pub(super) clock_ms: u64,
     pub(super) last_id: u64,
     by_name: BTreeMap<Arc<str>, u64>,
-    by_deadline: BTreeSet<(u64, u64)>,
-    by_ttl: BTreeSet<(u64, u64)>,
+    pub(super) by_deadline: BTreeSet<(u64, u64)>,
+    pub(super) by_ttl: BTreeSet<(u64, u64)>,
+    pub(super) outage: Option<Outage>,
     /// Empty between two slots.
     changes: VecDeque<SessionChange>,
 }
@@ -180,28 +183,6 @@ impl Names {
     pub(super) fn on_ended(&mut self, number: u64, named: Named, why: Ended) {
         self.remove(number, &named);
         self.changes.push_back(SessionChange::Ended(named.info, why));
-    }
-
-    /// Gives the session its time to live from now on. It keeps any time to reconnect, because this
-    /// renewal may be one that its client sent before the outage.
-    pub(super) fn renew(&mut self, number: u64, named: &mut Named) {
-        self.prolong(number, named, named.ttl_ms);
-    }
-
-    fn prolong(&mut self, number: u64, named: &mut Named, least_ms: u64) {
-        let deadline_ms = self.clock_ms.saturating_add(least_ms);
-        if deadline_ms > named.deadline_ms {
-            self.by_deadline.remove(&(named.deadline_ms, number));
-            self.by_deadline.insert((deadline_ms, number));
-            named.deadline_ms = deadline_ms;
-        }
-    }
-
-    /// The interval of the leader's timestamps. `None` without named sessions.
-    #[inline]
-    fn tick_ms(&self) -> Option<u64> {
-        let (shortest_ms, _) = self.by_ttl.first()?;
-        Some((shortest_ms / TICKS_PER_TTL).clamp(TICK_MS_MIN, TICK_MS_MAX))
     }
 }
 
@@ -234,23 +215,31 @@ impl SessionTable {
         self.names.changes.pop_front()
     }
 
-    /// When the named sessions need their next timestamp (rule S21).
-    #[inline]
+    /// The number of open named sessions.
     #[must_use]
-    pub fn next_tick_ms(&self) -> Option<u64> {
-        let (deadline_ms, _) = self.names.by_deadline.first()?;
-        let left_ms = deadline_ms.saturating_sub(self.names.clock_ms);
-        Some(self.now_ms + left_ms.clamp(1, self.names.tick_ms()?))
+    pub fn named_count(&self) -> usize {
+        self.names.by_name.len()
     }
 
-    /// Opens a client's session, and ends an earlier one of the same name (rule S19). `protocol`
-    /// is the version that is active in `slot`.
-    pub fn open_named(&mut self, slot: Slot, open: &OpenNamed<'_>, protocol: u16) {
+    /// The open named sessions in the order of their names, starting after `after`.
+    pub fn list_named(&self, after: &str) -> impl Iterator<Item = OpenSession> {
+        let names = self.names.by_name.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        names.filter_map(|(name, number)| {
+            let session = self.sessions.get(number)?;
+            let Named { ref info, ttl_ms, is_held, .. } = **session.named.as_ref()?;
+            let (id, principal) = (info.id(), info.principal().map(String::from));
+            let (name, renewed_at_ms) = (String::from(&**name), session.last_used_ms);
+            Some(OpenSession { id, name, principal, is_kept: is_held, ttl_ms, renewed_at_ms })
+        })
+    }
+
+    /// Opens a client's session, and ends an earlier one of the same name (rule S19).
+    pub fn open_named(&mut self, slot: Slot, open: &OpenNamed<'_>) {
         if open.session == 0 || self.sessions.contains_key(&open.session) {
             return self.renew(slot, open.session, 0);
         }
         let refusal = match self.named(open.name) {
-            Some((_, earlier)) if earlier.is_held && protocol >= PROTOCOL_KEPT_NAMES => {
+            Some((_, earlier)) if earlier.is_held && self.protocol >= PROTOCOL_KEPT_NAMES => {
                 Some(Ended::Fenced)
             }
             // This is a late copy from a process that has been replaced.
@@ -264,7 +253,7 @@ impl SessionTable {
             }
             None => self.is_full_of_names().then_some(Ended::TooMany),
         };
-        self.sessions.insert(open.session, Session::new(slot, self.now_ms, 0, 0));
+        self.insert(open.session, Session::new(slot, self.now_ms, 0, 0));
         match refusal {
             None => self.name(open, false),
             Some(why) => self.refuse(open.session, why),
@@ -272,11 +261,11 @@ impl SessionTable {
     }
 
     /// Opens a session without a client, or renews it and sets its time to live (rule S22).
-    pub fn hold(&mut self, slot: Slot, name: &str, ttl_ms: u64, protocol: u16) {
+    pub fn hold(&mut self, slot: Slot, name: &str, ttl_ms: u64) {
         // A client that had the name first would otherwise decide when the lease ends.
         if let Some((number, named)) = self.named(name)
             && !named.is_held
-            && protocol >= PROTOCOL_KEPT_NAMES
+            && self.protocol >= PROTOCOL_KEPT_NAMES
         {
             self.close(number, Ended::Fenced);
         }
@@ -291,7 +280,7 @@ impl SessionTable {
                 return self.names.renew(number, named);
             }
             self.names.remove(number, named);
-            named.ttl_ms = ttl_ms;
+            (named.ttl_ms, named.is_in_grace) = (ttl_ms, false);
             named.deadline_ms = self.names.clock_ms.saturating_add(ttl_ms);
             return self.names.insert(number, named);
         }
@@ -303,7 +292,7 @@ impl SessionTable {
         // Clients and replicas choose odd numbers.
         let mut numbers = (self.names.last_id + 1..).map(|id| id << 1);
         let Some(session) = numbers.find(|it| !self.sessions.contains_key(it)) else { return };
-        self.sessions.insert(session, Session::new(slot, self.now_ms, 0, 0));
+        self.insert(session, Session::new(slot, self.now_ms, 0, 0));
         self.name(&OpenNamed { session, ttl_ms, after: Slot::ZERO, name, principal: None }, true);
     }
 
@@ -319,46 +308,27 @@ impl SessionTable {
         }
     }
 
-    /// Whether [`SessionTable::expire_named`] would end a session.
+    /// Whether [`SessionTable::end_for_operator`] has any effect.
     #[must_use]
-    pub fn has_expired(&self) -> bool {
-        self.names.by_deadline.first().is_some_and(|(at_ms, _)| *at_ms <= self.names.clock_ms)
+    pub fn obeys_operators(&self) -> bool {
+        self.protocol >= PROTOCOL_ONE_GRACE
     }
 
-    /// Ends the sessions whose time to live has run out (rule S21).
-    pub fn expire_named(&mut self) {
-        let due = self.names.by_deadline.range(..=(self.names.clock_ms, u64::MAX));
-        let due: Vec<u64> = due.take(EXPIRIES_PER_SLOT).map(|(_, number)| *number).collect();
-        due.into_iter().for_each(|number| self.close(number, Ended::Expired));
+    /// Ends a session, unless another has taken its name since.
+    pub fn end_for_operator(&mut self, EndSession { id, name }: EndSession<'_>) {
+        if let Some((number, named)) = self.named(name).filter(|_| self.obeys_operators())
+            && named.info.id() == id
+        {
+            self.close(number, Ended::Revoked);
+        }
     }
 
     /// Ends the sessions of the previous cluster's clients, which refuse to talk to this one.
     pub fn enter_new_cluster(&mut self) {
-        let has_client = |session: &Session| session.named.as_ref().is_some_and(|it| !it.is_held);
-        self.close_where(has_client, Ended::NewCluster);
-    }
-
-    /// Advances the clock of the named sessions by one step of replicated time.
-    #[inline]
-    pub(super) fn advance_names(&mut self, step_ms: u64) {
-        let Some(tick_ms) = self.names.tick_ms() else { return };
-        self.names.clock_ms += step_ms.min(2 * tick_ms);
-        if step_ms > OUTAGE_MS {
-            self.on_outage(self.now_ms);
-        }
-    }
-
-    /// Restarts the time to live of the sessions that were not overdue at `began_ms`.
-    #[cold]
-    pub(super) fn on_outage(&mut self, began_ms: u64) {
-        for (number, session) in &mut self.sessions {
-            let silent_ms = began_ms.saturating_sub(session.last_used_ms);
-            if let Some(named) = &mut session.named
-                && silent_ms <= named.ttl_ms.saturating_add(RECONNECT_MS)
-            {
-                self.names.prolong(*number, named, named.ttl_ms.min(RESTART_MS_MAX) + RECONNECT_MS);
-            }
-        }
+        let mut ending = Vec::from_iter(self.names.by_name.values().copied());
+        ending.retain(|number| self.sessions[number].has_client());
+        ending.sort_unstable();
+        ending.into_iter().for_each(|number| self.close(number, Ended::NewCluster));
     }
 
     fn named(&self, name: &str) -> Option<(u64, &Named)> {
@@ -379,7 +349,9 @@ impl SessionTable {
     fn name(&mut self, open: &OpenNamed<'_>, is_held: bool) {
         let info = SessionInfo::new(self.next_id(), open.name, open.principal);
         let deadline_ms = self.names.clock_ms.saturating_add(open.ttl_ms);
-        let named = Named { info, ttl_ms: open.ttl_ms, deadline_ms, after: open.after, is_held };
+        let OpenNamed { ttl_ms, after, .. } = *open;
+        let named = Named { info, ttl_ms, deadline_ms, after, is_held, is_in_grace: false };
+        self.orders.evictable.remove(open.session);
         self.names.insert(open.session, &named);
         self.names.changes.push_back(SessionChange::Opened(named.info.clone()));
         if let Some(session) = self.sessions.get_mut(&open.session) {

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "rdma")]
 use super::TransportKind;
-use super::{Config, ConfigError, read_secret};
+use super::{Config, ConfigError};
 use crate::ClientOptions;
 use crate::client::ClientNetwork;
 use crate::tls::ClientTls;
@@ -37,8 +37,9 @@ impl Config {
         if options.addresses.is_empty() {
             bail!("there is no address to connect to: set `client` in each [[member]] table");
         }
-        let secret = remote.secret_file.as_ref().map(read_secret).transpose();
-        options.secret = secret.map_err(|error| error.at("remote.secret_file"))?;
+        if let Some(file) = &remote.secret_file {
+            options.read_secret(file).map_err(|error| error.at("remote.secret_file"))?;
+        }
 
         let replica = &self.replica;
         let identity = match (&remote.tls_certificate, &remote.tls_key) {

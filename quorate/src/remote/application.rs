@@ -37,10 +37,14 @@ impl ApplicationCheck {
         }
     }
 
-    /// The client has accepted a replica that runs `found`.
-    pub(super) fn accept(&mut self, found: ApplicationIdentity) {
-        self.found = Some(found);
-        self.verdicts.clear();
+    /// The client has accepted a replica that runs `found`. Returns whether that is news.
+    pub(super) fn accept(&mut self, found: ApplicationIdentity) -> bool {
+        let is_new = self.found.as_ref().is_none_or(|known| known.encode() != found.encode());
+        if is_new {
+            self.found = Some(found);
+            self.verdicts.clear();
+        }
+        is_new
     }
 
     /// Returns why a request for `application` must not be sent, if we already know that.

@@ -16,8 +16,8 @@ use quorate_consensus::batch::{OpenNamed, take_item};
 use quorate_consensus::session::NAME_BYTES_MAX;
 use quorate_consensus::{ReplyPayload, Slot};
 use quorate_replica::{
-    Availability, Failure, GroupOutcome, Handle, Letter, PortClient, PortRequests, Reason,
-    RemoteGroup,
+    Availability, Failure, GroupOutcome, Handle, Letter, PortClient, PortRequests, RENEWALS_MAX,
+    Reason, RemoteGroup,
 };
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -54,6 +54,12 @@ pub(super) enum Principal {
     /// The certificate's name is missing or unclear, so it could be taken for another user's.
     #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only a certificate can be"))]
     Unclear,
+}
+
+impl Principal {
+    fn name(&self) -> Option<&str> {
+        if let Self::Named(name) = self { Some(name) } else { None }
+    }
 }
 
 /// What a client's handshake has established.
@@ -156,12 +162,12 @@ impl Calls {
         let Admission { principal, shard, version, incoming } = admission;
         let mut calls = Self {
             output: Output::new(Arc::clone(&port.backlog)),
+            client: PortClient::new(waker.clone(), principal.name()),
             port,
             principal,
             version,
             is_sharded: shard.is_some(),
             shards: Vec::new(),
-            client: PortClient::new(waker.clone()),
             waker,
             letters: Vec::new(),
             groups: 0,
@@ -314,19 +320,25 @@ impl Calls {
             ClientMessage::Open { id, session, ttl_ms, after, name }
                 if name.len() <= NAME_BYTES_MAX =>
             {
-                let principal = match &self.principal {
-                    Principal::Anonymous => None,
-                    Principal::Named(name) => Some(name.as_str()),
-                    Principal::Unclear => {
-                        let reason = Reason::InvalidSession(UNCLEAR_NAME.into());
-                        self.answer(id, Err(Failure::Rejected(reason)));
-                        return Ok(0);
-                    }
-                };
+                if let Principal::Unclear = self.principal {
+                    let reason = Reason::InvalidSession(UNCLEAR_NAME.into());
+                    self.answer(id, Err(Failure::Rejected(reason)));
+                    return Ok(0);
+                }
+                let principal = self.principal.name();
                 let open = OpenNamed { session, ttl_ms, after, name: &name, principal };
                 let group = RemoteGroup::parse(open.to_group()).ok_or(Malformed)?;
                 self.client.propose_group(replica, id, group);
                 self.groups += 1;
+            }
+            ClientMessage::Check { id, sessions } if sessions.len() <= 8 * RENEWALS_MAX => {
+                self.client.check_sessions(replica, id, sessions);
+                self.groups += 1;
+            }
+            ClientMessage::Subscribe { id, topic, .. }
+                if !self.client.may_subscribe(replica, &topic) =>
+            {
+                self.end(id, Err(Failure::Rejected(Reason::Forbidden)));
             }
             ClientMessage::Subscribe { id, after, topic }
                 if topic.len() <= TOPIC_BYTES_MAX && self.subscribers.len() < FEEDS_MAX =>

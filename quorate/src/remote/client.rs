@@ -19,7 +19,7 @@ use quorate_replica::{
 };
 use std::sync::Arc;
 use std::thread::ThreadId;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long a dropped client tries to end its sessions, which would otherwise expire.
 const FAREWELL: Nanos = Nanos::from_millis(1_000);
@@ -161,6 +161,25 @@ impl Client {
         *self.shared.queue.transport.lock()
     }
 
+    /// Whether the client has a connection to a replica.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.transport().is_some()
+    }
+
+    /// Why the client last lost a replica or could not connect to one, if that has ever happened.
+    /// It stays after the client has reconnected.
+    #[must_use]
+    pub fn last_error(&self) -> Option<Reason> {
+        self.shared.queue.last_error.lock().clone()
+    }
+
+    /// Converts a time of the client's state.
+    pub(super) fn instant(&self, time: Nanos) -> Instant {
+        let start = self.shared.thread.as_ref().map_or_else(Instant::now, |it| it.link.start);
+        start + Duration::from_nanos(time.0)
+    }
+
     /// Proposes a command. The returned future resolves to the state machine's reply once the
     /// command has been committed and applied.
     #[must_use]
@@ -213,7 +232,7 @@ impl Client {
     /// [applied slot](Client::applied_slot).
     ///
     /// The feed fails if it reaches no replica within the timeout. From then on it waits through
-    /// outages of any length.
+    /// outages of any length, and only fails if the replicas refuse the client for that long.
     #[must_use]
     pub fn subscribe_to(&self, topic: &str, after: Position) -> Feed {
         let (client, key, waiter) = (self.clone(), self.new_key(), self.waiter());

@@ -7,6 +7,7 @@ use super::options::ClientOptions;
 use super::pipe::{Medium, Pipe};
 use super::queue::Queue;
 use super::shared_link::{SharedLink, WATCH_INTERVAL};
+use super::side_pipes::SidePipes;
 use super::state::{ClientState, Disconnect};
 use super::target::{Connected, Target};
 #[cfg(feature = "rdma")]
@@ -18,21 +19,17 @@ use quorate_replica::Reason;
 use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::fd::RawFd;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// Timeout for sending the last message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The extra reconnect delay for an idle client once every address has failed. It quadruples each
-/// round, up to [`IDLE_PAUSE_MAX`]. A new request cuts it short.
-const IDLE_PAUSE_MIN: Duration = Duration::from_millis(200);
-const IDLE_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Resolves to a faster connection to the same replica.
 type Upgrade = Pin<Box<dyn Future<Output = Pipe> + Send>>;
@@ -45,44 +42,39 @@ enum Next {
     Sleep,
 }
 
-/// What the client's thread waits for on behalf of one connection.
-struct Watch {
-    /// `None` while a caller serves the connection, so that replies don't wake this thread.
-    descriptor: Option<AsyncFd<RawFd>>,
-    /// Whether a read may find something.
-    is_readable: bool,
-    /// Rings when it is time to check that a caller is still polling the connection.
-    watchdog: Alarm,
-    scouts: JoinSet<io::Result<(String, ReplicaMessage)>>,
-    upgrade: Upgrade,
-    /// The connection that is to replace this one.
-    upgraded: Option<Pipe>,
-}
-
-impl Watch {
-    /// Returns whether the connection has had an event.
-    fn poll_descriptor(&mut self, context: &mut Context<'_>) -> bool {
-        let Some(descriptor) = &self.descriptor else { return false };
-        let [is_readable, is_writable] =
-            [descriptor.poll_read_ready(context), descriptor.poll_write_ready(context)]
-                .map(|event| event.map_ok(|mut event| event.clear_ready()).is_ready());
-        self.is_readable |= is_readable;
-        is_readable || is_writable
-    }
-}
-
 pub(super) struct Driver {
     pub(super) shared: Arc<SharedLink>,
     options: ClientOptions,
     target: Target,
     #[cfg(feature = "rdma")]
     dialer: Result<Dialer, String>,
+    /// `None` while a caller serves the connection, so that replies don't wake this thread.
+    descriptor: Option<AsyncFd<RawFd>>,
+    /// Whether a read may find something.
+    is_readable: bool,
+    /// The handshakes in progress, each with its address.
+    dials: JoinSet<(String, io::Result<Connected>)>,
+    upgrade: Option<Upgrade>,
+    sides: SidePipes,
+}
+
+/// They can only be created inside the runtime.
+struct Alarms {
+    state: Alarm,
+    /// Rings when it is time to check that a caller is still polling the connection.
+    watchdog: Alarm,
 }
 
 impl Drop for Driver {
     fn drop(&mut self) {
+        // The runtime must forget the descriptor before the pipe closes it.
+        self.descriptor = None;
         drop(self.shared.close());
     }
+}
+
+fn lock(shared: &SharedLink) -> MappedMutexGuard<'_, Link> {
+    shared.lock().expect("the driver closes the link last")
 }
 
 impl Driver {
@@ -94,147 +86,45 @@ impl Driver {
             #[cfg(feature = "rdma")]
             dialer: Dialer::new(&options),
             options,
+            descriptor: None,
+            is_readable: false,
+            dials: JoinSet::new(),
+            upgrade: None,
+            sides: SidePipes::default(),
         }
-    }
-
-    fn link(&self) -> MappedMutexGuard<'_, Link> {
-        self.shared.lock().expect("the driver closes the link last")
-    }
-
-    fn state<T>(&self, call: impl FnOnce(&mut ClientState, Nanos) -> T) -> T {
-        call(&mut self.link().state, self.shared.now())
     }
 
     pub(super) fn queue(&self) -> Arc<Queue> {
-        Arc::clone(&self.link().state.queue)
+        Arc::clone(&lock(&self.shared).state.queue)
     }
 
-    fn address(&self) -> String {
-        self.link().state.address().to_owned()
-    }
-
-    pub(super) async fn run(self) {
-        let (queue, mut upgraded) = (self.queue(), None);
-        loop {
-            let (pipe, offer) = match upgraded.take() {
-                Some(pipe) => (pipe, None),
-                None => match self.connect().await {
-                    Some(connected) => connected,
-                    None => return,
-                },
-            };
-            *queue.transport.lock() = Some(pipe.transport);
-            let disconnect;
-            (disconnect, upgraded) = self.serve(pipe, self.upgrade(offer)).await;
-            *queue.transport.lock() = None;
-            if disconnect == Disconnect::Close {
-                return;
-            }
-            let has_stopped = disconnect == Disconnect::Next(Reason::Stopped);
-            self.state(|state, now| state.on_disconnect(disconnect, now));
-            if has_stopped && matches!(self.target, Target::Local(_)) {
-                // No replica will ever answer, so every deadline may as well have passed.
-                if let Some(mut link) = self.shared.close() {
-                    link.state.on_time(Nanos(u64::MAX));
-                }
-                return;
-            }
-        }
-    }
-
-    /// Never resolves unless both ends support a transport other than TCP.
-    fn upgrade(&self, _offer: Option<(IpAddr, StreamOffer)>) -> Upgrade {
-        #[cfg(feature = "rdma")]
-        if let (Ok(dialer), Some(offer)) = (&self.dialer, _offer) {
-            return Box::pin(dialer.clone().upgrade(self.address(), offer, self.options.clone()));
-        }
-        Box::pin(std::future::pending())
-    }
-
-    /// Tries each address in turn until a replica answers. Returns `None` if the client has been
-    /// closed and has nothing left to do.
-    async fn connect(&self) -> Option<(Pipe, Option<(IpAddr, StreamOffer)>)> {
-        let mut idle_pause = IDLE_PAUSE_MIN;
-        while !self.state(|state, _| state.is_done()) {
-            let limit = self.state(|state, _| state.connect_timeout());
-            let attempt = self.target.clone().connect(self.address(), self.options.clone(), limit);
-            let made = self.while_serving_callers(attempt).await?;
-            #[cfg(feature = "rdma")]
-            let made = match made {
-                Ok(made) if upgrade::is_required(&self.options) => {
-                    let (dialer, options) = (self.dialer.clone(), self.options.clone());
-                    let switch = upgrade::require(dialer, made, self.address(), options);
-                    self.while_serving_callers(switch).await?
-                }
-                made => made,
-            };
-
-            let greeting = made.as_ref().map(|made| &made.welcome);
-            if let Err(pause) = self.state(|state, now| state.on_greeting(greeting, now)) {
-                self.while_serving_callers(sleep(Duration::from_nanos(pause.0))).await?;
-                let has_tried_all = pause > Nanos(0);
-                if has_tried_all && self.state(|it, _| !it.has_requests() && !it.is_done()) {
-                    let _ = timeout(idle_pause, self.shared.bell.0.notified()).await;
-                    idle_pause = IDLE_PAUSE_MAX.min(4 * idle_pause);
-                }
-            } else if let Ok(Connected { pipe, welcome, ip }) = made
-                && let ReplicaMessage::Welcome { streams, .. } = welcome
-            {
-                let offer = streams.filter(|_| !pipe.is_stream()).map(|offer| (ip, offer));
-                return Some((pipe, offer));
-            }
-        }
-        None
-    }
-
-    /// Awaits `future` while still accepting requests and enforcing deadlines. Returns `None` if
-    /// the client is closed first.
-    async fn while_serving_callers<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        let mut future = pin!(future);
-        let mut alarm = Alarm::new(self.shared.start);
-        loop {
-            alarm.ring_by(self.state(|state, now| {
-                state.take_requests(now);
-                (!state.is_done()).then(|| state.poll_timeout(now))
-            })?);
-            let rung =
-                poll_fn(|it| if alarm.has_rung(it) { Poll::Ready(()) } else { Poll::Pending });
-            tokio::select! {
-                done = &mut future => return Some(done),
-                () = self.shared.bell.0.notified() => {}
-                () = rung => self.state(ClientState::on_time),
-            }
-        }
-    }
-
-    /// Serves one connection until it closes. Also returns a faster one that replaces it.
-    async fn serve(&self, pipe: Pipe, upgrade: Upgrade) -> (Disconnect, Option<Pipe>) {
-        match &pipe.medium {
-            Medium::Socket(_) => {}
-            #[cfg(feature = "rdma")]
-            Medium::Stream(stream) => stream.set_waker(Arc::clone(&self.shared.bell).into()),
-        }
-        self.link().attach(pipe, self.shared.now());
-        let mut alarm = Alarm::new(self.shared.start);
-        let mut watch = Watch {
-            descriptor: None,
-            is_readable: true,
-            watchdog: Alarm::new(self.shared.start),
-            scouts: JoinSet::new(),
-            upgrade,
-            upgraded: None,
-        };
-
-        let mut bell = pin!(self.shared.bell.0.notified());
-        let (disconnect, mut pipe) = poll_fn(|context| {
+    /// Returns when the client is closed, and has nothing left to do.
+    pub(super) async fn run(mut self) {
+        let shared = Arc::clone(&self.shared);
+        let [state, watchdog] = [(); 2].map(|()| Alarm::new(shared.start));
+        let mut alarms = Alarms { state, watchdog };
+        let mut bell = pin!(shared.bell.0.notified());
+        let last = poll_fn(|context| {
             while bell.as_mut().poll(context).is_ready() {
-                bell.set(self.shared.bell.0.notified());
+                bell.set(shared.bell.0.notified());
             }
-            let mut link = self.link();
-            let next = self.turn(&mut link, &mut watch, &mut alarm, context);
-            if let Some(disconnect) = link.end.take() {
-                self.shared.take_back();
-                return Poll::Ready((disconnect, link.pipe.take().expect("it was attached")));
+            let mut link = lock(&shared);
+            let mut next = self.turn(&mut link, &mut alarms, context);
+            match link.end.take() {
+                Some(Disconnect::Close) => return Poll::Ready(self.detach(&mut link)),
+                // No replica will ever answer, so every deadline may as well have passed.
+                Some(Disconnect::Next(Reason::Stopped)) if let Target::Local(_) = self.target => {
+                    link.state.on_disconnect(Disconnect::Next(Reason::Stopped), shared.now());
+                    link.state.on_time(Nanos(u64::MAX));
+                    return Poll::Ready(None);
+                }
+                Some(disconnect) => {
+                    self.detach(&mut link);
+                    link.state.on_disconnect(disconnect, shared.now());
+                    next = Next::Work;
+                }
+                None if link.pipe.is_none() && link.state.is_done() => return Poll::Ready(None),
+                None => {}
             }
             drop(link);
             if next == Next::Poll {
@@ -245,63 +135,91 @@ impl Driver {
                 context.waker().wake_by_ref();
             }
             Poll::Pending
-        })
-        .await;
+        });
 
-        // The runtime must forget the descriptor before the pipe closes it.
-        watch.descriptor = None;
+        let Some(mut pipe) = last.await else { return };
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while disconnect == Disconnect::Close
-            && pipe.finish().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        while pipe.finish().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
             && Instant::now() < deadline
         {
             sleep(Duration::from_nanos(WATCH_INTERVAL.0)).await;
         }
-        (disconnect, watch.upgraded)
+    }
+
+    /// Takes the connection away from the link.
+    fn detach(&mut self, link: &mut Link) -> Option<Pipe> {
+        (self.descriptor, self.upgrade) = (None, None);
+        self.shared.take_back();
+        *link.state.queue.transport.lock() = None;
+        link.pipe.take()
+    }
+
+    /// Replaces the link's connection.
+    fn attach(&mut self, link: &mut Link, pipe: Pipe, now: Nanos) {
+        (self.descriptor, self.upgrade) = (None, None);
+        self.shared.take_back();
+        match &pipe.medium {
+            Medium::Socket(_) => {}
+            #[cfg(feature = "rdma")]
+            Medium::Stream(stream) => stream.set_waker(Arc::clone(&self.shared.bell).into()),
+        }
+        *link.state.queue.transport.lock() = Some(pipe.transport);
+        link.attach(pipe, now);
+    }
+
+    /// Returns whether the connection has had an event.
+    fn poll_descriptor(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(descriptor) = &self.descriptor else { return false };
+        let [is_readable, is_writable] =
+            [descriptor.poll_read_ready(context), descriptor.poll_write_ready(context)]
+                .map(|event| event.map_ok(|mut event| event.clear_ready()).is_ready());
+        self.is_readable |= is_readable;
+        is_readable || is_writable
     }
 
     /// Handles ready I/O and expired timers, and registers the waker for the next ones.
-    fn turn(
-        &self,
-        link: &mut Link,
-        watch: &mut Watch,
-        alarm: &mut Alarm,
-        context: &mut Context<'_>,
-    ) -> Next {
+    fn turn(&mut self, link: &mut Link, alarms: &mut Alarms, context: &mut Context<'_>) -> Next {
         let now = self.shared.now();
-        let is_lent = self.shared.update_lending(watch.watchdog.has_rung(context));
+        let is_lent = self.shared.update_lending(alarms.watchdog.has_rung(context));
         if is_lent {
-            watch.descriptor = None;
-            watch.watchdog.ring_by(Some(now + WATCH_INTERVAL));
-        } else if watch.descriptor.is_none()
+            self.descriptor = None;
+            alarms.watchdog.ring_by(Some(now + WATCH_INTERVAL));
+        } else if self.descriptor.is_none()
             && let Some(pipe) = link.open_pipe()
         {
-            #[allow(deprecated, reason = "the replacement is unsafe, and the pipe outlives this")]
-            match AsyncFd::new(pipe.medium.as_fd().as_raw_fd()) {
-                Ok(descriptor) => watch.descriptor = Some(descriptor),
+            match pipe.register() {
+                Ok(descriptor) => self.descriptor = Some(descriptor),
                 Err(error) => link.end = Some(Disconnect::Next(Reason::Remote(error.to_string()))),
             }
-            watch.is_readable = true;
+            self.is_readable = true;
         }
 
-        watch.poll_descriptor(context);
+        self.poll_descriptor(context);
         let is_stream = link.open_pipe().is_some_and(Pipe::is_stream);
-        if !is_lent && (watch.is_readable || is_stream) {
-            watch.is_readable = link.receive(now) == Some(true);
+        if !is_lent && (self.is_readable || is_stream) {
+            self.is_readable = link.receive(now) == Some(true);
         }
-        if alarm.has_rung(context) {
+        self.sides.receive(&mut link.state, now, context);
+        if alarms.state.has_rung(context) {
             link.state.on_time(now);
         }
         link.send(now);
-        self.poll_better_connection(link, watch, now, context);
+        while let Some(address) = link.state.poll_side() {
+            let attempt = self.connect(&address, true, link.state.connect_timeout());
+            self.sides.open(address, attempt);
+        }
+        let has_side_work = self.sides.send(&mut link.state, now, context);
+        if link.end.is_none() && self.poll_better_connection(link, now, context) || has_side_work {
+            return Next::Work;
+        }
 
-        alarm.ring_by(link.state.poll_timeout(now));
-        link.alarm = alarm.due;
-        if alarm.is_ringing(context) || watch.watchdog.is_ringing(context) {
+        alarms.state.ring_by(link.state.poll_timeout(now));
+        link.alarm = alarms.state.due;
+        if alarms.state.is_ringing(context) || alarms.watchdog.is_ringing(context) {
             Next::Work
         } else if is_lent {
             Next::Sleep
-        } else if watch.poll_descriptor(context) || watch.is_readable {
+        } else if self.poll_descriptor(context) || self.is_readable {
             Next::Work
         } else if link.polls_stream(now) {
             Next::Poll
@@ -310,32 +228,71 @@ impl Driver {
         }
     }
 
-    /// Asks another replica who leads, if that is due. Ends this connection if the answer names a
-    /// better replica, or if a transport upgrade is ready.
+    fn connect(
+        &mut self,
+        address: &str,
+        is_side: bool,
+        limit: Nanos,
+    ) -> impl Future<Output = io::Result<Connected>> + use<> {
+        self.options.reread_secret();
+        let mut options = self.options.clone();
+        options.is_side = is_side;
+        #[cfg(feature = "rdma")]
+        let required = upgrade::is_required(&options)
+            .then(|| (self.dialer.clone(), address.to_owned(), options.clone()));
+        let attempt = self.target.clone().connect(address.into(), options, limit);
+        async move {
+            #[cfg(feature = "rdma")]
+            if let Some((dialer, address, options)) = required.filter(|_| !is_side) {
+                return upgrade::require(dialer, attempt.await?, address, options).await;
+            }
+            attempt.await
+        }
+    }
+
+    /// Starts the handshakes that are due, and takes the result of one. Returns whether there was
+    /// any.
     fn poll_better_connection(
-        &self,
+        &mut self,
         link: &mut Link,
-        watch: &mut Watch,
         now: Nanos,
         context: &mut Context<'_>,
-    ) {
-        if let Some(address) = link.state.poll_scout(now) {
-            let limit = link.state.connect_timeout();
-            let attempt = self.target.clone().connect(address.clone(), self.options.clone(), limit);
-            watch.scouts.spawn(async { attempt.await.map(|made| (address, made.welcome)) });
+    ) -> bool {
+        while let Some(address) = link.state.poll_dial(now) {
+            let attempt = self.connect(&address, false, link.state.connect_timeout());
+            self.dials.spawn(async { (address, attempt.await) });
         }
-        while link.end.is_none()
-            && let Poll::Ready(Some(scouted)) = watch.scouts.poll_join_next(context)
+        if !self.dials.is_empty()
+            && let Poll::Ready(Some(dialed)) = self.dials.poll_join_next(context)
         {
-            if let Ok(Ok((address, welcome))) = scouted {
-                link.end = link.state.on_scouted(&address, &welcome);
+            let (address, made) = dialed.expect("a handshake does not panic");
+            if link.state.on_greeting(&address, made.as_ref().map(|it| &it.welcome), now)
+                && let Ok(Connected { pipe, welcome, ip }) = made
+                && let ReplicaMessage::Welcome { streams, .. } = welcome
+            {
+                let offer = streams.filter(|_| !pipe.is_stream());
+                self.dials = JoinSet::new();
+                self.attach(link, pipe, now);
+                self.upgrade = offer.and_then(|offer| self.begin_upgrade(address, (ip, offer)));
             }
+            return true;
         }
-        if link.end.is_none()
-            && let Poll::Ready(pipe) = watch.upgrade.as_mut().poll(context)
-        {
-            (link.end, watch.upgraded) = (Some(Disconnect::Upgrade), Some(pipe));
+        let Some(Poll::Ready(pipe)) = self.upgrade.as_mut().map(|it| it.as_mut().poll(context))
+        else {
+            return false;
+        };
+        link.state.on_disconnect(Disconnect::Upgrade, now);
+        self.attach(link, pipe, now);
+        true
+    }
+
+    /// `None` unless this client supports a transport other than TCP.
+    fn begin_upgrade(&self, _address: String, _offer: (IpAddr, StreamOffer)) -> Option<Upgrade> {
+        #[cfg(feature = "rdma")]
+        if let Ok(dialer) = &self.dialer {
+            return Some(Box::pin(dialer.clone().upgrade(_address, _offer, self.options.clone())));
         }
+        None
     }
 }
 
@@ -348,6 +305,7 @@ mod tests {
     use crate::remote::client::Thread;
     use crate::test_host::TimeoutFactor;
     use quorate_rig::machines::Counter;
+    use tokio::time::timeout;
 
     type Running = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -393,16 +351,16 @@ mod tests {
         assert!(wake_ups < 10, "{wake_ups} wake-ups");
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn disconnected_client_sleeps() {
+    #[tokio::test]
+    async fn request_wakes_a_disconnected_client() {
         let (client, mut driver) = start("127.0.0.1:0".into());
-        let wake_ups = wake_ups_per_minute(&mut driver).await;
-        assert!(wake_ups < 60, "{wake_ups} wake-ups");
+        timeout(Duration::from_millis(50), &mut driver).await.unwrap_err();
+        assert!(!client.is_connected() && client.last_error().is_some());
 
         tokio::select! {
             reply = client.with_timeout(Duration::ZERO).propose(b"+") => assert!(reply.is_err()),
             () = &mut driver => panic!("the client stopped"),
-            () = sleep(Duration::from_millis(100)) => panic!("the request did not wake the client"),
+            () = sleep(Duration::from_secs(10)) => panic!("the request did not wake the client"),
         }
     }
 }

@@ -50,10 +50,9 @@ pub(super) enum FeedRequest {
 }
 
 impl FeedRequest {
-    /// Answers a request to a client that is closed.
-    pub(super) fn refuse(self) {
+    pub(super) fn refuse(self, reason: Reason) {
         if let Self::Subscribe { inbox, .. } = self {
-            deliver(&inbox, |inbox| inbox.error = Some(Reason::Stopped));
+            deliver(&inbox, |inbox| inbox.error = Some(reason));
         }
     }
 }
@@ -209,6 +208,7 @@ impl Feeds {
             Reason::EventsTrimmed { .. }
                 | Reason::EventsUndone { .. }
                 | Reason::ForeignPosition
+                | Reason::Forbidden
                 | Reason::ProtocolTooOld
                 | Reason::ReplyDropped
         );

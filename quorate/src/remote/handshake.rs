@@ -97,8 +97,8 @@ pub(crate) struct Greeting<'a> {
     pub(crate) incoming: BytesMut,
     /// The shard that the client asked for.
     shard: Option<u16>,
-    /// Whether this is a client's second connection, which only renews its sessions.
-    pub(super) is_for_renewals: bool,
+    /// Whether this is a client's [side connection](super::sides).
+    pub(super) is_side: bool,
     /// The version that the replica has chosen. A client learns it from the welcome instead.
     version: u8,
     principal: Principal,
@@ -115,7 +115,7 @@ impl<'a> Greeting<'a> {
             channel: Channel::Opaque(stream),
             incoming,
             shard,
-            is_for_renewals: false,
+            is_side: false,
             version: 0,
             principal: Principal::Anonymous,
             binding: None,
@@ -181,8 +181,7 @@ impl<'a> Greeting<'a> {
         }
         let take = |incoming: &mut _| take_client_message(incoming, GREETING_BYTES_MAX);
 
-        let ClientMessage::Hello { versions, shard, is_for_renewals } =
-            greeting.receive(take).await?
+        let ClientMessage::Hello { versions, shard, is_side } = greeting.receive(take).await?
         else {
             return Err(io::ErrorKind::InvalidData.into());
         };
@@ -194,8 +193,7 @@ impl<'a> Greeting<'a> {
             greeting.refuse(&text).await?;
             return Err(refused(&text));
         };
-        (greeting.shard, greeting.version, greeting.is_for_renewals) =
-            (shard, version, is_for_renewals);
+        (greeting.shard, greeting.version, greeting.is_side) = (shard, version, is_side);
         let Some(secret) = &guard.secret else { return Ok(greeting) };
         greeting.send(|out| ReplicaMessage::Challenge.encode(out)).await?;
         if greeting.binding.is_none() {
@@ -255,8 +253,8 @@ impl<'a> Greeting<'a> {
             greeting = greeting.connect_tls(config, name).await?;
         }
 
-        let (shard, is_for_renewals) = (options.shard, options.is_for_renewals);
-        let hello = ClientMessage::Hello { versions: VERSIONS, shard, is_for_renewals };
+        let (shard, is_side) = (options.shard, options.is_side);
+        let hello = ClientMessage::Hello { versions: VERSIONS, shard, is_side };
         greeting.send(|out| hello.encode(out)).await?;
         match (greeting.receive(take_replica_message).await?, &options.secret) {
             (ReplicaMessage::Challenge, Some(secret)) => {
@@ -329,8 +327,7 @@ mod tests {
     async fn greet_with(versions: WireVersions) -> Result<u8, String> {
         let (mut client, replica) = duplex(4096);
         let mut hello = BytesMut::new();
-        ClientMessage::Hello { versions, shard: Some(3), is_for_renewals: false }
-            .encode(&mut hello);
+        ClientMessage::Hello { versions, shard: Some(3), is_side: false }.encode(&mut hello);
         hello.extend_from_slice(b"later");
         hello[0] += 5;
         client.write_all(&hello).await.unwrap();

@@ -43,6 +43,7 @@ impl Link {
     }
 
     pub(super) fn attach(&mut self, mut pipe: Pipe, now: Nanos) {
+        self.end = None;
         if !pipe.incoming.is_empty() {
             self.end = self.state.on_input(&mut pipe.incoming, now);
         }

@@ -54,8 +54,7 @@ impl Drop for Listener {
 struct Port {
     guard: Guard,
     share: Arc<PortShare>,
-    /// A permit for each of [`CLIENTS_MAX`], for connections with requests and for those with
-    /// renewals.
+    /// A permit for each of [`CLIENTS_MAX`], for side connections and for main ones.
     places: [Semaphore; 2],
 }
 
@@ -123,7 +122,7 @@ impl Port {
             Ok(greeting) => greeting,
             Err(error) => return traffic.on_failed_handshake(peer, &error),
         };
-        let is_client = !greeting.is_for_renewals;
+        let is_client = !greeting.is_side;
         let Ok(_permit) = self.places[usize::from(is_client)].try_acquire() else {
             return drop(greeting.refuse(&traffic.on_rejected(Refusal::Full)).await);
         };

@@ -10,6 +10,7 @@
 //!                                      | route                                             |
 //!                                      | unnamed, named: a pipeline each            PortClient
 //!                                      | queries, feeds
+//!                                      | renewals, sides
 //! ```
 //! [`state::ClientState`] and [`calls::Calls`] do no I/O, so the simulator runs both ends.
 //!
@@ -53,6 +54,7 @@ mod input;
 mod link;
 mod listener;
 mod named;
+mod named_session;
 mod options;
 mod output;
 mod pipe;
@@ -60,10 +62,13 @@ mod pipeline;
 mod port;
 mod queries;
 mod queue;
+mod renewals;
 mod route;
 mod router;
 mod session;
 mod shared_link;
+mod side_pipes;
+mod sides;
 mod state;
 mod subscribers;
 mod target;

@@ -62,11 +62,10 @@ pub struct ClientOptions {
     /// rejected if it definitely was not executed, and as unknown otherwise. The default is 10 s,
     /// and [`Client::with_timeout`](crate::Client::with_timeout) overrides it.
     pub timeout: Duration,
-    /// How long a replica may stay silent while it owes a reply, before the client fails over to
-    /// the next one. The default is 1.5 s. The timeout doubles with each such failover, until a
-    /// reply arrives in time. The client leaves sooner if another replica reports a new leader, or
-    /// if a [`Session`](crate::Session) would otherwise expire. Connecting may take two thirds of
-    /// this time, and at least a second.
+    /// How long the oldest request may go unanswered, before the client fails over to the next
+    /// replica that it can reach. The default is 1.5 s. The timeout doubles with each such failover,
+    /// until a reply arrives in time. The client leaves sooner if another replica reports a new
+    /// leader. Connecting may take two thirds of this time, and at least a second.
     pub response_timeout: Duration,
     /// How long a session may go without a command before the cluster closes it. The client then
     /// opens a new one automatically. A command that is retried after its session was closed has an
@@ -92,8 +91,11 @@ pub struct ClientOptions {
     /// A TLS configuration of your own, which takes precedence over `tls_files`.
     #[cfg(feature = "tls")]
     pub tls: Option<std::sync::Arc<crate::tls::rustls::ClientConfig>>,
-    /// Set for the second connection of a client with named sessions.
-    pub(super) is_for_renewals: bool,
+    /// The file that `secret` was read from, and what it held then.
+    #[cfg(feature = "config")]
+    pub(super) secret_file: Option<(std::path::PathBuf, crate::Secret)>,
+    /// Set for a [side connection](super::sides).
+    pub(super) is_side: bool,
 }
 
 impl ClientOptions {
@@ -117,7 +119,36 @@ impl ClientOptions {
             tls_files: None,
             #[cfg(feature = "tls")]
             tls: None,
-            is_for_renewals: false,
+            #[cfg(feature = "config")]
+            secret_file: None,
+            is_side: false,
+        }
+    }
+
+    /// Sets [`secret`](Self::secret) from a file. The client reads that again whenever it connects,
+    /// so it follows a rotation. While the file is unusable, it keeps the secret that it has.
+    ///
+    /// # Errors
+    /// See [`crate::config::read_secret`].
+    #[cfg(feature = "config")]
+    pub fn read_secret(
+        &mut self,
+        file: impl AsRef<std::path::Path>,
+    ) -> Result<(), crate::config::ConfigError> {
+        let secret = crate::config::read_secret(&file)?;
+        // The process may change its directory.
+        self.secret_file = std::path::absolute(file).ok().zip(Some(secret.clone()));
+        self.secret = Some(secret);
+        Ok(())
+    }
+
+    /// Reads the secret's file again, unless the application has set another secret.
+    pub(super) fn reread_secret(&mut self) {
+        #[cfg(feature = "config")]
+        if let Some((file, secret)) = &self.secret_file
+            && self.secret.as_ref() == Some(secret)
+        {
+            let _ = self.read_secret(file.clone());
         }
     }
 

@@ -8,8 +8,9 @@ use quorate_transport_tcp::connections::shut_down;
 use quorate_transport_tcp::rustls::ClientConnection;
 use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use std::io::{self, BufRead, IoSlice, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
+use tokio::io::unix::AsyncFd;
 
 /// The space reserved in the read buffer whenever less than a quarter of this is free.
 const READ_BYTES: usize = 16 << 10;
@@ -171,6 +172,12 @@ impl Pipe {
             self.outgoing.advance(count);
         }
         Ok(())
+    }
+
+    /// Has the runtime watch the connection. Drop the result before the pipe.
+    pub(super) fn register(&self) -> io::Result<AsyncFd<RawFd>> {
+        #[allow(deprecated, reason = "the replacement is unsafe, and the pipe outlives this")]
+        AsyncFd::new(self.medium.as_fd().as_raw_fd())
     }
 
     pub(super) fn is_stream(&self) -> bool {

@@ -22,7 +22,7 @@ pub(super) const RETRY_AFTER: Nanos = Nanos::from_millis(20);
 /// Messages are encoded while fewer bytes than this are waiting for the socket.
 pub(super) const OUT_BYTES: usize = 1 << 20;
 /// Replies of this size are acknowledged even if no command follows them (rule S7).
-const LARGE_REPLY_BYTES: usize = 64 << 10;
+pub(super) const LARGE_REPLY_BYTES: usize = 64 << 10;
 
 /// What the parts of a client need to send messages now.
 pub(super) struct Output<'a> {
@@ -35,7 +35,12 @@ pub(super) struct Output<'a> {
     pub(super) limit: usize,
 }
 
-impl Output<'_> {
+impl<'a> Output<'a> {
+    /// For messages that have no deadline.
+    pub(super) fn of_control(bytes: &'a mut BytesMut, last_id: &'a mut u64, now: Nanos) -> Self {
+        Self { bytes, last_id, now, stamp_ms: 0, limit: usize::MAX }
+    }
+
     pub(super) fn has_room(&self) -> bool {
         self.bytes.len() < OUT_BYTES
     }
@@ -109,7 +114,9 @@ pub(super) struct Pipeline {
     pause: Option<Nanos>,
     /// When the last replies arrived, and the size of those that are not acknowledged yet.
     replied_at: Nanos,
-    unacknowledged_bytes: usize,
+    pub(super) unacknowledged_bytes: usize,
+    /// No submission's deadline is earlier.
+    earliest: Nanos,
     /// The first failure since this was last cleared.
     pub(super) failure: Option<Failure>,
 }
@@ -129,6 +136,7 @@ impl Pipeline {
             pause: None,
             replied_at: Nanos(0),
             unacknowledged_bytes: 0,
+            earliest: Nanos(0),
             failure: None,
         }
     }
@@ -140,6 +148,18 @@ impl Pipeline {
 
     pub(super) fn is_in_flight(&self) -> bool {
         !self.flights.is_empty()
+    }
+
+    /// The ID of the oldest message in flight.
+    #[inline]
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.flights.first_key_value().map(|(id, _)| *id)
+    }
+
+    /// When a command may time out, or a pause ends after `now`.
+    pub(super) fn poll_timeout(&self, now: Nanos) -> Option<Nanos> {
+        let resumes_at = self.pause.filter(|at| *at > now).unwrap_or(self.earliest);
+        (!self.is_empty()).then(|| self.earliest.min(resumes_at))
     }
 
     pub(super) fn owns(&self, id: u64) -> bool {
@@ -158,22 +178,25 @@ impl Pipeline {
     }
 
     pub(super) fn submit(&mut self, batch: Batch) {
+        self.earliest =
+            if self.is_empty() { batch.deadline } else { self.earliest.min(batch.deadline) };
         self.submissions.push_back(Submission { batch, first: None, is_uncertain: false });
     }
 
     /// The command that renews `session`, and acknowledges the replies so far.
     pub(super) fn renewal(&mut self, session: u64) -> SessionCommand {
+        SessionCommand::Renew { session, acknowledged_below: self.acknowledge() }
+    }
+
+    /// Returns the sequence number below which the table can drop the replies.
+    pub(super) fn acknowledge(&mut self) -> u64 {
         self.unacknowledged_bytes = 0;
-        SessionCommand::Renew { session, acknowledged_below: self.acknowledged_below() }
+        self.submissions.front().and_then(|oldest| oldest.first).unwrap_or(self.next)
     }
 
     /// When to send a [renewal](Self::renewal), so that large replies don't stay in the table.
     pub(super) fn acknowledgement_due(&self) -> Option<Nanos> {
         (self.unacknowledged_bytes >= LARGE_REPLY_BYTES).then(|| self.replied_at + RETRY_AFTER)
-    }
-
-    fn acknowledged_below(&self) -> u64 {
-        self.submissions.front().and_then(|oldest| oldest.first).unwrap_or(self.next)
     }
 
     /// Sends the next group of `session` if one is due, and returns its message ID.
@@ -212,9 +235,8 @@ impl Pipeline {
             self.sent += 1;
         }
 
-        self.unacknowledged_bytes = 0;
         let header = GroupHeader {
-            acknowledged_below: self.acknowledged_below(),
+            acknowledged_below: self.acknowledge(),
             deadline_ms: deadline_ms(output.stamp_ms, deadline.since(output.now)),
             ..GroupHeader::new(session, first, count, length as u32)
         };
@@ -448,7 +470,11 @@ impl Pipeline {
 
     /// Fails the commands whose deadline has passed.
     pub(super) fn expire(&mut self, now: Nanos, why: &Reason) {
-        self.fail_where(|deadline, _| (now >= deadline).then(|| why.clone()));
+        if now >= self.earliest {
+            self.fail_where(|deadline, _| (now >= deadline).then(|| why.clone()));
+            let deadlines = (0..self.submissions.len()).map(|index| self.deadline(index));
+            self.earliest = deadlines.min().unwrap_or(now);
+        }
     }
 
     /// Rejects commands whose deadline is before `time` and whose attempts were all refused. Does

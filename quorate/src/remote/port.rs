@@ -120,7 +120,7 @@ impl Builder {
     ) -> Result<Listener, StartError> {
         let resolved = resolve("clients", address)?;
         let guard = self.guard(resolved)?;
-        let spin = self.node_options()?.unstable.spin;
+        let spin = self.options.as_ref().map_or(quorate_replica::SPIN, |it| it.unstable.spin);
         #[cfg(feature = "rdma")]
         let streams = match &self.network {
             crate::builder::Network::Rdma(device, _) => {

@@ -62,9 +62,13 @@ impl Queries {
         self.unsent.is_empty() && self.flights.is_empty()
     }
 
-    /// Whether the replica owes an answer soon.
-    pub(super) fn is_in_flight(&self) -> bool {
-        self.flights.len() > self.waiting
+    /// The ID of the oldest message that the replica should answer soon.
+    #[inline]
+    pub(super) fn oldest(&self) -> Option<u64> {
+        if self.flights.len() == self.waiting {
+            return None;
+        }
+        self.flights.iter().find(|(_, read)| !read.may_wait()).map(|(id, _)| *id)
     }
 
     /// Whether the replica has queries that are waiting for a slot.

@@ -6,7 +6,7 @@
 
 use super::batch::{Batch, Quota, Terms};
 use super::feeds::FeedRequest;
-use super::named::NamedRequest;
+use super::named_session::NamedRequest;
 use parking_lot::{Condvar, Mutex};
 use quorate_consensus::{Nanos, Slot};
 use quorate_replica::{Consistency, Failure, Pending, Reason, Responder};
@@ -52,6 +52,8 @@ pub(super) struct Queue {
     applied_slot: AtomicU64,
     /// See [`super::Client::transport`].
     pub(super) transport: Mutex<Option<&'static str>>,
+    /// See [`super::Client::last_error`].
+    pub(super) last_error: Mutex<Option<Reason>>,
 }
 
 #[derive(Debug, Default)]
@@ -117,8 +119,8 @@ impl Queue {
         drop(inner);
         match request {
             Request::Batch(_, batch) => batch.reject(Reason::Stopped),
-            Request::Named(_, request) => request.refuse(),
-            Request::Feed(_, request) => request.refuse(),
+            Request::Named(_, request) => request.refuse(Reason::Stopped),
+            Request::Feed(_, request) => request.refuse(Reason::Stopped),
             Request::Close(_) => {}
         }
     }

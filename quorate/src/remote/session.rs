@@ -2,17 +2,18 @@
 
 use super::batch::{Batch, Quota};
 use super::client::{Client, check_length};
-use super::named::NamedRequest;
+use super::named_session::NamedRequest;
 use super::options::nanos;
 use super::queue::{Lane, Request};
-use quorate_consensus::Slot;
+use super::renewals::Certainty;
 use quorate_consensus::session::{Ended, NAME_BYTES_MAX, TTL_MIN};
+use quorate_consensus::{Nanos, Slot};
 use quorate_replica::{Failure, Pending, Reason, Responder};
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A stream of commands that the state machine knows by name. Created by [`Client::open_session`].
 ///
@@ -41,6 +42,7 @@ struct Shared {
     client: Client,
     key: u64,
     quota: Arc<Quota>,
+    certainty: Certainty,
 }
 
 impl Drop for Shared {
@@ -62,14 +64,16 @@ impl Session {
             return invalid(format!("its time to live is {ttl:?}; use at least {TTL_MIN:?}"));
         }
 
-        let shared =
-            Shared { client: client.clone(), key: client.new_key(), quota: Arc::default() };
+        let (key, certainty) = (client.new_key(), Certainty::default());
+        let quota = Arc::default();
+        let shared = Shared { client: client.clone(), key, quota, certainty: certainty.clone() };
         let (terms, ttl) = (client.terms, ttl.saturating_add(client.extra_ttl()));
         let session = Self { shared: Arc::new(shared), client, id: 0, slot: Slot::ZERO };
         let pending = session.ask(|reply| NamedRequest::Open {
             name: name.into(),
             ttl: nanos(ttl),
             terms,
+            certainty,
             reply,
         });
         Opening { pending, session: Some(session), kind: PhantomData }
@@ -142,12 +146,37 @@ impl Session {
 
     /// Resolves when the client learns that the session has ended, or stops renewing it.
     ///
-    /// A client that cannot reach the cluster learns nothing, although its session may have
-    /// expired. To protect another system from such a client, have that system check the
-    /// [ID](Session::id).
+    /// That takes up to a second. A client that cannot reach the cluster learns nothing, so the
+    /// holder of a lock should await [`Session::in_doubt`] instead.
     #[must_use]
     pub fn ended(&self) -> Pending<Ended> {
         self.ask(NamedRequest::AwaitEnd)
+    }
+
+    /// The time before which the session cannot expire. Each confirmed renewal moves it, and it is
+    /// in the past once the client knows that the session has ended.
+    ///
+    /// A session can still be fenced or revoked sooner. Your process can also pause right after this
+    /// call, so have other systems check the [ID](Session::id).
+    #[must_use]
+    pub fn certain_until(&self) -> Instant {
+        self.client.instant(self.certain_until_nanos())
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn certain_until_nanos(&self) -> Nanos {
+        self.shared.certainty.until()
+    }
+
+    /// Resolves once [`Session::certain_until`] has passed: before the session can expire, or when
+    /// the client learns of its end. Stop acting as the holder of its locks then.
+    ///
+    /// The client keeps trying, and an outage expires no session. So this one may well be certain
+    /// again later, and you can call this again.
+    #[must_use]
+    pub fn in_doubt(&self) -> Pending<()> {
+        self.ask(NamedRequest::AwaitDoubt)
     }
 
     /// Ends the session after its outstanding commands. Resolves when the state machine has been

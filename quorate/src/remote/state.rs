@@ -5,22 +5,24 @@
 //! simulator connects it to a simulated network instead, so it tests the same retry and failover
 //! code that runs in production.
 
+mod connecting;
+
 use super::application::ApplicationCheck;
 use super::client::Client;
-use super::feeds::Feeds;
-use super::named::{NamedRequest, NamedSessions};
+use super::feeds::{FeedRequest, Feeds};
+use super::named::NamedSessions;
+use super::named_session::NamedRequest;
 use super::options::{ClientOptions, nanos};
 use super::pipeline::Output;
 use super::queries::Queries;
 use super::queue::{Lane, Queue, Request};
 use super::route::Route;
+use super::sides::Sides;
 use super::unnamed::UnnamedSession;
-use super::wire::{
-    ClientMessage, Cluster, Outcome, ReplicaMessage, VERSIONS, first_id, take_replica_message,
-};
+use super::wire::{ClientMessage, Outcome, ReplicaMessage, first_id, take_replica_message};
 use bytes::BytesMut;
+use quorate_consensus::Nanos;
 use quorate_consensus::flow::RetryTimeout;
-use quorate_consensus::{Nanos, NodeId};
 use quorate_replica::{Failure, Position, Reason};
 use std::sync::Arc;
 
@@ -33,20 +35,14 @@ const LEAVING_TIME: Nanos = Nanos::from_millis(300);
 /// Once all replicas have refused a command, we don't retry it with less than this much time left.
 /// If it were in flight at its deadline, a clean rejection would turn into an unknown outcome.
 const LAST_ATTEMPT: Nanos = Nanos::from_millis(400);
-/// The timeout for connecting, including the handshake. A longer response timeout raises it, and a
-/// named session can shorten it.
+/// The timeout for connecting, including the handshake. A longer response timeout raises it.
 const CONNECT_TIMEOUT: Nanos = Nanos::from_millis(1_000);
-const CONNECT_TIMEOUT_MIN: Nanos = Nanos::from_millis(50);
-/// A handshake's three round trips, and one to spare.
-const HANDSHAKE_ROUND_TRIPS: u64 = 4;
 
 /// Why the client is closing a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Disconnect {
     /// The connection broke or the replica is unavailable, so try the next address.
     Next(Reason),
-    /// The address with this index is, or may be, better.
-    To(usize),
     /// Another connection to the same replica takes over.
     Upgrade,
     /// The client is closed, and all requests are complete.
@@ -55,16 +51,18 @@ pub enum Disconnect {
 
 /// The state of a cluster client, which has at most one connection for its requests.
 ///
-/// To drive it, connect to [`ClientState::address`] and pass the replica's final handshake message
-/// to [`ClientState::on_greeting`]. Then exchange bytes until a method returns a [`Disconnect`].
-/// Call [`ClientState::take_requests`] after its client has been used, and [`ClientState::on_time`]
-/// when [`ClientState::poll_timeout`] says so.
+/// To drive it, connect to each address from [`ClientState::poll_dial`] until
+/// [`ClientState::on_greeting`] accepts one. Then exchange bytes until a method returns a
+/// [`Disconnect`], or another is accepted. Call [`ClientState::take_requests`] after its client has
+/// been used, and [`ClientState::on_time`] when [`ClientState::poll_timeout`] says so. After that,
+/// serve the side connections, starting with [`ClientState::poll_side`].
 #[derive(Debug)]
 pub struct ClientState {
     pub(super) queue: Arc<Queue>,
     /// An empty list, which we swap for the queue's so that neither side allocates.
     spare: Vec<Request>,
     route: Route,
+    sides: Sides,
     application: ApplicationCheck,
     unnamed: UnnamedSession,
     named: NamedSessions,
@@ -74,6 +72,11 @@ pub struct ClientState {
     /// The message ID of the ping in flight.
     ping: Option<u64>,
     is_connected: bool,
+    /// A new connection carries nothing before this time, while a better one is being opened.
+    settles_at: Nanos,
+    /// Since when, and why, replicas have refused to let the client in.
+    locked_out: Option<(Nanos, Reason)>,
+    timeout: Nanos,
     /// Number of replicas in a row that have refused a request.
     refusals: usize,
     /// Why we are about to disconnect, and the latest time to do so.
@@ -83,19 +86,17 @@ pub struct ClientState {
     last_error: Reason,
     /// The replicated time in the last outcome, and when that outcome arrived.
     stamp: (u64, Nanos),
-    /// When we last received data.
+    /// When we last received data, and whether that ended within a message.
     heard_at: Nanos,
-    /// When we last received data, or sent the first message after that.
-    received_at: Nanos,
-    /// How long requests have been in flight since we last received data, including requests that
-    /// have since timed out.
+    is_receiving: bool,
+    /// When the wait for the oldest request began: when it was sent, or the one before it answered.
+    waits_since: Nanos,
+    /// The length of that wait, including the time for requests that have since timed out.
     waited: Nanos,
     response_timeout: RetryTimeout,
     connect_timeout: Nanos,
     /// The silence after which a client that waits for events or for a slot sends a ping.
     ping_after: Nanos,
-    /// How long the last answer took, or how long we waited for it in vain.
-    latency: Nanos,
     /// How long we had waited when we last asked another replica who leads, and how often we have.
     scouted: (Nanos, usize),
     is_closing: bool,
@@ -116,6 +117,7 @@ impl ClientState {
             queue: Arc::default(),
             spare: Vec::new(),
             route: Route::new(options, random),
+            sides: Sides::default(),
             application: ApplicationCheck::new(options.application_name.clone()),
             unnamed: UnnamedSession::new(random, nanos(options.session_idle)),
             named: NamedSessions::new(random),
@@ -124,6 +126,9 @@ impl ClientState {
             last_id: first_id(options.shard.unwrap_or(0)),
             ping: None,
             is_connected: false,
+            settles_at: Nanos(0),
+            locked_out: None,
+            timeout: nanos(options.timeout),
             refusals: 0,
             leaving: None,
             command_bytes_max: usize::MAX,
@@ -134,12 +139,12 @@ impl ClientState {
             ),
             stamp: (0, Nanos(0)),
             heard_at: Nanos(0),
-            received_at: Nanos(0),
+            is_receiving: false,
+            waits_since: Nanos(0),
             waited: Nanos(0),
             response_timeout: RetryTimeout::new(nanos(options.response_timeout)),
             connect_timeout: CONNECT_TIMEOUT.max(nanos(options.response_timeout / 3 * 2)),
             ping_after: nanos(options.response_timeout / 3),
-            latency: Nanos(0),
             scouted: (Nanos(0), 0),
             is_closing: false,
         }
@@ -149,17 +154,8 @@ impl ClientState {
     pub fn take_requests(&mut self, now: Nanos) {
         let mut requests = std::mem::take(&mut self.spare);
         self.queue.take(&mut requests);
-        let mut has_new_subjects = false;
-        for request in requests.drain(..) {
-            has_new_subjects |= !matches!(request, Request::Batch(..));
-            self.submit(request, now);
-        }
+        requests.drain(..).for_each(|request| self.submit(request, now));
         self.spare = requests;
-        if has_new_subjects {
-            self.named.refuse_new(|terms| self.application.refusal(terms.application));
-            self.feeds.end_where(|application| self.application.refusal(application));
-            self.on_time(now);
-        }
     }
 
     fn submit(&mut self, request: Request, now: Nanos) {
@@ -167,7 +163,7 @@ impl ClientState {
             Request::Batch(lane, mut batch) => {
                 batch.deadline = now + batch.terms.timeout;
                 match (lane, self.application.refusal(batch.terms.application)) {
-                    (Lane::Session(key), None) => self.named.submit(key, batch),
+                    (Lane::Session(key), None) => self.named.submit(key, batch, now),
                     (Lane::Session(key), Some(reason)) => {
                         self.named.on_request(key, NamedRequest::Fail(batch, reason), now);
                     }
@@ -176,6 +172,16 @@ impl ClientState {
                     (Lane::Queries(consistency), None) => self.queries.submit(consistency, batch),
                 }
             }
+            Request::Named(_, request @ NamedRequest::Open { terms, .. })
+                if let Some(reason) = self.application.refusal(terms.application) =>
+            {
+                request.refuse(reason);
+            }
+            Request::Feed(_, request @ FeedRequest::Subscribe { terms, .. })
+                if let Some(reason) = self.application.refusal(terms.application) =>
+            {
+                request.refuse(reason);
+            }
             Request::Named(key, request) => self.named.on_request(key, request, now),
             Request::Feed(key, request) => self.feeds.on_request(key, request, now),
             Request::Close(timeout_max) => {
@@ -183,6 +189,7 @@ impl ClientState {
                 self.unnamed.pipeline.failure = None;
                 self.named.close_all(timeout_max, now);
                 self.feeds.end_where(|_| Some(Reason::Stopped));
+                self.on_time(now);
             }
         }
     }
@@ -215,123 +222,24 @@ impl ClientState {
     /// request or data arrives.
     #[must_use]
     pub fn poll_timeout(&self, now: Nanos) -> Option<Nanos> {
-        let tick = now + TICK;
         let has_deadlines = !self.unnamed.pipeline.is_empty()
             || !self.queries.is_empty()
             || self.feeds.is_due()
+            || self.leaving.is_some()
+            || now < self.settles_at
             || self.is_in_flight();
+        let at_once = |at: Nanos| at.max(now + Nanos(1));
         let times = [
-            has_deadlines.then_some(tick),
-            // What is already due only waits for a connection, or for room on it.
-            self.named.poll_timeout(tick).map(|at| if at > now { at } else { tick }),
-            self.unnamed.pipeline.acknowledgement_due(),
-            self.route.next_move().map(|(_, at)| at),
-            self.ping_due(),
-            self.scout_due(),
+            has_deadlines.then_some(now + TICK),
+            self.named.poll_timeout().map(at_once),
+            self.route.dial_due(|| self.has_requests()).map(at_once),
+            self.sides.poll_timeout().map(at_once),
+            self.scout_due().map(at_once),
+            // If these are already due, they only wait for a connection.
+            self.unnamed.pipeline.acknowledgement_due().filter(|at| *at > now),
+            self.ping_due().filter(|at| *at > now),
         ];
-        times.into_iter().flatten().filter(|at| *at > now).min()
-    }
-
-    /// The address of the current connection, or of the next one.
-    #[must_use]
-    pub fn address(&self) -> &str {
-        self.route.address()
-    }
-
-    /// How long to wait for the next handshake.
-    #[must_use]
-    pub fn connect_timeout(&self) -> Nanos {
-        let mut timeout = self.connect_timeout;
-        // Requests that the old replica was serving wait during a move. If the new one stays silent
-        // for long enough to be replaced as leader, they are better off elsewhere.
-        if self.route.is_moving && self.latency > Nanos(0) {
-            let handshake = Nanos(self.latency.0.saturating_mul(HANDSHAKE_ROUND_TRIPS));
-            timeout = timeout.min(self.election_timeout.max(handshake));
-        }
-        self.within_ttl(timeout).max(CONNECT_TIMEOUT_MIN)
-    }
-
-    /// Shortens a `timeout` so that the named sessions can still be renewed through another
-    /// replica, unless the cluster is too slow for that anyway.
-    fn within_ttl(&self, timeout: Nanos) -> Nanos {
-        let usual = self.latency + self.latency;
-        self.named.shortest_renewal_interval().map_or(timeout, |it| it.max(usual).min(timeout))
-    }
-
-    /// Handles the final handshake message, or the error that occurred instead.
-    ///
-    /// # Errors
-    /// If the connection is unusable, returns how long to wait before opening the next one.
-    pub fn on_greeting(
-        &mut self,
-        greeting: Result<&ReplicaMessage, impl std::fmt::Display>,
-        now: Nanos,
-    ) -> Result<(), Nanos> {
-        let address = self.address().to_owned();
-        let unusable = |why: &dyn std::fmt::Display| Reason::Remote(format!("{address}: {why}"));
-        self.last_error = match greeting {
-            Ok(&ReplicaMessage::Welcome {
-                version,
-                node,
-                leader,
-                command_bytes_max,
-                election_timeout_us,
-                ref cluster,
-                ref application,
-                ..
-            }) if VERSIONS.contains(version) => {
-                let Err(reason) = self.on_first_welcome(node, cluster, application) else {
-                    self.route.on_connected(node, leader);
-                    self.command_bytes_max = command_bytes_max as usize;
-                    self.election_timeout = Nanos(u64::from(election_timeout_us) * 1_000);
-                    (self.is_connected, self.heard_at) = (true, now);
-                    return Ok(());
-                };
-                reason
-            }
-            Ok(ReplicaMessage::Outcome { outcome: Err(Failure::Rejected(why)), .. }) => {
-                unusable(why)
-            }
-            Ok(_) => unusable(
-                &"the replica uses a different version of the client protocol: use matching \
-                 versions of Quorate",
-            ),
-            Err(error) => unusable(&error),
-        };
-
-        let pause = self.route.on_failed_greeting(&self.last_error);
-        if pause > Nanos(0) {
-            // All addresses have failed, perhaps only because their handshakes take longer.
-            self.latency = self.connect_timeout();
-        }
-        if matches!(self.last_error, Reason::WrongCluster { .. })
-            && self.route.is_cluster_replaced()
-        {
-            self.named.on_new_cluster(now);
-            self.feeds.end_where(|_| Some(self.last_error.clone()));
-        }
-        Err(pause)
-    }
-
-    /// Fails unless the replica is one of ours. Then rejects the waiting requests that were encoded
-    /// for another application.
-    fn on_first_welcome(
-        &mut self,
-        node: NodeId,
-        cluster: &Cluster,
-        application: &[u8],
-    ) -> Result<(), Reason> {
-        let found = self.application.read(application, self.address())?;
-        self.route.on_cluster(node, cluster)?;
-        self.application.accept(found);
-
-        let check = &mut self.application;
-        self.unnamed.pipeline.refuse(|terms| check.refusal(terms.application));
-        self.named.refuse_commands(|terms| check.refusal(terms.application));
-        self.named.refuse_new(|terms| check.refusal(terms.application));
-        self.queries.reject_new(|terms| check.refusal(terms.application));
-        self.feeds.end_where(|application| check.refusal(application));
-        Ok(())
+        times.into_iter().flatten().min()
     }
 
     /// Appends any messages that are due to `out`, the buffer of unsent bytes. Returns a
@@ -347,29 +255,29 @@ impl ClientState {
         if let Some((reason, at)) = &self.leaving {
             return (now >= *at || !self.is_in_flight()).then(|| Disconnect::Next(reason.clone()));
         }
-        // Whatever is in flight is sent again, which is safe.
-        if let Some((address, _)) = self.route.next_move().filter(|(_, at)| now >= *at) {
-            return Some(Disconnect::To(address));
+        if now < self.settles_at && self.route.is_moving(now) {
+            return None;
         }
-        if self.refusals >= self.route.len() {
+        self.settles_at = Nanos(0);
+        if self.refusals >= self.route.addresses().len() {
             self.unnamed.pipeline.reject_refused(now + LAST_ATTEMPT, &self.last_error);
         }
         if !self.is_in_flight() {
             // Pause the response timeout instead of resetting it. Otherwise, requests with shorter
             // timeouts would keep the client on a dead replica forever.
-            self.received_at = Nanos(now.0.saturating_sub(self.waited.0));
+            self.waits_since = Nanos(now.0.saturating_sub(self.waited.0));
         }
-        self.waited = now.since(self.received_at);
+        self.waited = now.since(self.waits_since);
 
         self.transmit(out, now);
-        if !self.is_in_flight() || self.waited < self.within_ttl(self.response_timeout.get()) {
-            return None;
+        if self.waited >= self.response_timeout.get() && self.is_in_flight() {
+            // Back off, because we resend every request to the next replica, which would make a slow
+            // cluster even slower.
+            self.response_timeout.back_off();
+            self.on_error(Reason::TimedOut);
+            self.route.begin_search(now);
         }
-        // Back off, because we resend every request to the next replica, which would make a slow
-        // cluster even slower.
-        self.response_timeout.back_off();
-        self.latency = self.waited;
-        Some(Disconnect::Next(Reason::TimedOut))
+        None
     }
 
     fn transmit(&mut self, bytes: &mut BytesMut, now: Nanos) {
@@ -394,11 +302,16 @@ impl ClientState {
     }
 
     /// Whether the replica owes us an answer soon.
+    #[inline]
     fn is_in_flight(&self) -> bool {
-        self.unnamed.is_in_flight()
-            || self.named.is_in_flight()
-            || self.queries.is_in_flight()
-            || self.ping.is_some()
+        self.oldest().is_some()
+    }
+
+    /// The ID of the oldest request that the replica should answer soon.
+    #[inline]
+    fn oldest(&self) -> Option<u64> {
+        let ids = [self.unnamed.oldest(), self.named.oldest(), self.queries.oldest(), self.ping];
+        ids.into_iter().flatten().min()
     }
 
     /// When to check that a replica is only silent because it has nothing to say.
@@ -407,48 +320,27 @@ impl ClientState {
         (is_waiting && !self.is_in_flight()).then(|| self.heard_at + self.ping_after)
     }
 
-    /// When to ask another replica who leads: once a leader has been silent for long enough to be
-    /// replaced, and then at growing intervals.
-    fn scout_due(&self) -> Option<Nanos> {
-        let (waited, attempts) = self.scouted;
-        self.route.scout_address(attempts).filter(|_| self.is_connected && self.is_in_flight())?;
-        Some(self.received_at + self.election_timeout.max(waited + Nanos(waited.0 / 8)))
-    }
-
-    /// Returns the address of another replica, if it is time to ask it who leads. Connect to it,
-    /// and pass its welcome to [`ClientState::on_scouted`].
-    pub fn poll_scout(&mut self, now: Nanos) -> Option<String> {
-        self.scout_due().filter(|at| now >= *at)?;
-        let address = self.route.scout_address(self.scouted.1)?.to_owned();
-        self.scouted = (now.since(self.received_at), self.scouted.1 + 1);
-        Some(address)
-    }
-
-    /// Handles the welcome from the `address` that [`ClientState::poll_scout`] has returned.
-    pub fn on_scouted(&mut self, address: &str, welcome: &ReplicaMessage) -> Option<Disconnect> {
-        let &ReplicaMessage::Welcome { node, leader, ref cluster, .. } = welcome else {
-            return None;
-        };
-        let is_still_silent = self.is_in_flight() && self.scouted.0 > Nanos(0);
-        let leader = leader.filter(|_| is_still_silent)?;
-        self.route.on_scouted(address, (cluster.id, node), leader).map(Disconnect::To)
-    }
-
     /// Handles received data by consuming all complete messages from `incoming`. Returns a
     /// [`Disconnect`] if the connection should close.
     pub fn on_input(&mut self, incoming: &mut BytesMut, now: Nanos) -> Option<Disconnect> {
-        // An announcement to an idle client says nothing about how long replies take.
-        if self.is_in_flight() {
-            self.latency = now.since(self.received_at);
-            self.response_timeout.on_reply(self.latency);
+        // A large reply holds up all that follow, and its transfer is not the replica's delay.
+        if self.is_receiving {
+            self.waits_since = now.min(self.waits_since + now.since(self.heard_at));
         }
-        (self.heard_at, self.received_at) = (now, now);
-        (self.waited, self.scouted.0) = (Nanos(0), Nanos(0));
+        self.heard_at = now;
+        // Other replies say nothing about its health. A replica that is cut off still reads.
+        let mut oldest = self.oldest();
         loop {
             let failed = match take_replica_message(incoming) {
-                Ok(None) => return None,
+                Ok(None) => {
+                    self.is_receiving = !incoming.is_empty();
+                    return None;
+                }
                 Ok(Some(ReplicaMessage::Outcome { id, leader, stamp_ms, outcome })) => {
                     self.route.leader = leader;
+                    if oldest.take_if(|oldest| *oldest == id).is_some() {
+                        self.on_progress(now);
+                    }
                     self.on_outcome(id, outcome, stamp_ms, now)
                 }
                 Ok(Some(ReplicaMessage::Events { id, page })) => {
@@ -457,6 +349,8 @@ impl ClientState {
                     None
                 }
                 Ok(Some(ReplicaMessage::Welcome { node, command_bytes_max, cluster, .. })) => {
+                    // It is also the heartbeat of a replica that is working on a long request.
+                    oldest.take().inspect(|_| self.on_progress(now));
                     self.command_bytes_max = command_bytes_max as usize;
                     self.route.on_cluster(node, &cluster).err()
                 }
@@ -468,11 +362,19 @@ impl ClientState {
                 Some(Reason::Busy) => self.last_error = Reason::Busy,
                 Some(reason) if self.leaving.is_none() => {
                     self.refusals += 1;
-                    self.leaving = Some((reason, now + self.within_ttl(LEAVING_TIME)));
+                    self.leaving = Some((reason, now + LEAVING_TIME));
                 }
                 Some(_) => {}
             }
         }
+    }
+
+    /// The replica has answered the oldest request, or is working on it.
+    #[inline]
+    fn on_progress(&mut self, now: Nanos) {
+        self.response_timeout.on_reply(now.since(self.waits_since));
+        (self.waits_since, self.waited, self.scouted.0) = (now, Nanos(0), Nanos(0));
+        self.route.end_search();
     }
 
     /// Passes an outcome to its request. Returns the reason if the replica has refused that.
@@ -503,7 +405,7 @@ impl ClientState {
 
         // We can only trust the time from a replica that has just applied a group.
         let is_named = self.named.owns(id);
-        if outcome.is_ok() && (is_named || self.unnamed.owns(id)) {
+        if outcome.is_ok() && (self.unnamed.owns(id) || self.named.is_logged(id)) {
             self.stamp = (stamp_ms, now);
         }
         if is_named {
@@ -512,35 +414,18 @@ impl ClientState {
         self.unnamed.on_outcome(id, outcome, now)
     }
 
-    /// Handles a closed connection. Requests that were in flight are resent on the next one.
-    pub fn on_disconnect(&mut self, disconnect: Disconnect, now: Nanos) {
-        self.unnamed.on_connection_lost();
-        self.named.on_connection_lost(now);
-        self.queries.on_connection_lost();
-        self.feeds.on_connection_lost();
-        (self.ping, self.leaving) = (None, None);
-        self.is_connected = disconnect == Disconnect::Upgrade;
-        (self.waited, self.scouted.0) = (Nanos(0), Nanos(0));
-        match disconnect {
-            Disconnect::Next(reason) => {
-                self.last_error = reason;
-                self.route.on_broken(now);
-            }
-            Disconnect::To(address) => self.route.on_move(address, now),
-            Disconnect::Upgrade | Disconnect::Close => {}
-        }
-    }
-
-    /// Fails requests whose deadline has passed, and drops queries whose callers have given up.
+    /// Fails requests whose deadline has passed, drops queries whose callers have given up, and
+    /// prepares renewals and what the side connections have to send.
     pub fn on_time(&mut self, now: Nanos) {
         let why = match &self.last_error {
             Reason::Busy | Reason::TimedOut => Reason::TimedOut,
             reason => reason.clone(),
         };
         self.unnamed.pipeline.expire(now, &why);
-        self.named.expire(now, &why);
+        self.named.on_time((&mut self.sides, &self.route, &mut self.last_id), now, &why);
         self.queries.expire(now, &why);
         self.feeds.expire(now, &why);
+        self.scout(now);
 
         // Nothing is lost with a query, so closing does not wait for one.
         if self.is_closing && !self.has_commands() && !self.queries.is_empty() {

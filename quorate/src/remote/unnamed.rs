@@ -49,8 +49,10 @@ impl UnnamedSession {
         }
     }
 
-    pub(super) fn is_in_flight(&self) -> bool {
-        matches!(self.phase, Phase::Opening(_)) || self.pipeline.is_in_flight()
+    /// The ID of the oldest message in flight.
+    #[inline]
+    pub(super) fn oldest(&self) -> Option<u64> {
+        if let Phase::Opening(id) = self.phase { Some(id) } else { self.pipeline.oldest() }
     }
 
     pub(super) fn owns(&self, id: u64) -> bool {

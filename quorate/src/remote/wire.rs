@@ -3,7 +3,7 @@
 //! ```text
 //! frame    = length u32 (of what follows), kind u8, id u64, body
 //! client:    1 hello   body = "quorate", versions, shard u32 (all ones: none),
-//!                             [1, if it only renews sessions]                    (id 0)
+//!                             [1, for a side connection]                         (id 0)
 //!            2 group   body = one group, as in quorate_consensus::batch
 //!            3 queries body = consistency, timeout_ms u32, count u32, items
 //!            4 proof   body = code                                              (id 0)
@@ -11,6 +11,7 @@
 //!            6 open    body = session u64, ttl_ms u64, slot u64, name
 //!            7 subscribe body = position (20 bytes), topic
 //!            8 ping    no body
+//!            9 check   body = session u64*
 //! replica:   1 welcome body = version u8, node u16, leader u16, command_bytes_max u32,
 //!                             election_timeout_us u32, cluster u64, configuration u64, count u16,
 //!                             count * (node u16, length u16, client address),
@@ -38,8 +39,11 @@
 //! carries the ID of its request. A subscription gets events until it has used up its window, and
 //! then an outcome, after which the client subscribes again when it has room.
 //!
-//! A replica that refuses a connection sends an outcome with
-//! ID 0 instead of its proof or welcome. `stamp_ms` is the replica's replicated time, which the
+//! A check, and a group of several renewals, is answered with the sessions that are not open, as
+//! `(session u64, reason u8 or 0)*` in place of items.
+//!
+//! A replica that refuses a connection sends an outcome with ID 0
+//! instead of its proof or welcome. `stamp_ms` is the replica's replicated time, which the
 //! client uses to compute its groups' deadlines (rule S15).
 #![allow(missing_docs, reason = "the grammar above describes the messages and their fields")]
 
@@ -90,7 +94,7 @@ const HEADER_BYTES: usize = 13;
 /// A message from a client.
 #[derive(Clone, PartialEq, Debug)]
 pub enum ClientMessage {
-    Hello { versions: WireVersions, shard: Option<u16>, is_for_renewals: bool },
+    Hello { versions: WireVersions, shard: Option<u16>, is_side: bool },
     Proof { code: Bytes },
     Group { id: u64, group: Bytes },
     Queries { id: u64, consistency: Consistency, timeout_ms: u32, count: u32, items: Bytes },
@@ -98,6 +102,7 @@ pub enum ClientMessage {
     Open { id: u64, session: u64, ttl_ms: u64, after: Slot, name: String },
     Subscribe { id: u64, after: Position, topic: String },
     Ping { id: u64 },
+    Check { id: u64, sessions: Bytes },
 }
 
 /// A message from a replica.
@@ -280,7 +285,8 @@ impl ClientMessage {
             | Self::Cancel { id }
             | Self::Open { id, .. }
             | Self::Subscribe { id, .. }
-            | Self::Ping { id } => id,
+            | Self::Ping { id }
+            | Self::Check { id, .. } => id,
         }
     }
 
@@ -291,11 +297,11 @@ impl ClientMessage {
 
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Hello { versions, shard, is_for_renewals } => frame(out, 1, 0, |out| {
+            Self::Hello { versions, shard, is_side } => frame(out, 1, 0, |out| {
                 out.put_slice(MAGIC);
                 out.put_slice(&versions.to_bytes());
                 out.put_u32_le(shard.map_or(u32::MAX, u32::from));
-                out.extend(is_for_renewals.then_some(1));
+                out.extend(is_side.then_some(1));
             }),
             Self::Proof { code } => frame(out, 4, 0, |out| out.put_slice(code)),
             Self::Cancel { id } => frame(out, 5, *id, |_| {}),
@@ -317,6 +323,7 @@ impl ClientMessage {
                 out.put_slice(topic.as_bytes());
             }),
             Self::Ping { id } => frame(out, 8, *id, |_| {}),
+            Self::Check { id, sessions } => frame(out, 9, *id, |out| out.put_slice(sessions)),
         }
     }
 
@@ -327,7 +334,7 @@ impl ClientMessage {
                 body.advance(7);
                 let versions = WireVersions::from_bytes([body.get_u8(), body.get_u8()]);
                 let shard = body.try_get_u32_le().ok().and_then(|shard| shard.try_into().ok());
-                Some(Self::Hello { versions, shard, is_for_renewals: body.first() == Some(&1) })
+                Some(Self::Hello { versions, shard, is_side: body.first() == Some(&1) })
             }
             2 => Some(Self::Group { id, group: body }),
             5 if body.is_empty() => Some(Self::Cancel { id }),
@@ -352,6 +359,7 @@ impl ClientMessage {
                 topic: String::from_utf8(body.into()).ok()?,
             }),
             8 if body.is_empty() => Some(Self::Ping { id }),
+            9 if body.len().is_multiple_of(8) => Some(Self::Check { id, sessions: body }),
             _ => None,
         }
     }
@@ -448,7 +456,8 @@ impl ReplicaMessage {
                 let stamp_ms = body.get_u64_le();
                 Some(Self::Outcome { id, leader, stamp_ms, outcome: take_outcome(body)? })
             }
-            5 => Some(Self::Events { id, page: EventPage::decode(body)? }),
+            // A page may stay unread for long, and would keep the whole read buffer alive.
+            5 => Some(Self::Events { id, page: EventPage::decode(Bytes::copy_from_slice(&body))? }),
             _ => None,
         }
     }
@@ -503,7 +512,7 @@ fn take_node(body: &mut Bytes) -> Option<NodeId> {
 }
 
 /// Reasons that are encoded by their position in this table. All others are sent as text.
-const REASONS: [Reason; 14] = [
+const REASONS: [Reason; 15] = [
     Reason::Busy,
     Reason::NoLeader,
     Reason::TimedOut,
@@ -518,6 +527,7 @@ const REASONS: [Reason; 14] = [
     Reason::Retired,
     Reason::ForeignPosition,
     Reason::ProtocolTooOld,
+    Reason::Forbidden,
 ];
 
 /// The codes for reasons that are followed by text.

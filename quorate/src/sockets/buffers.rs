@@ -20,7 +20,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::task::Context;
+use std::task::{Context, Waker};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -142,7 +142,8 @@ pub(super) struct Buffers {
     needed_window: usize,
 
     /// Present while there is a loan.
-    review: Option<Pin<Box<Sleep>>>,
+    /// The timer, and the waker that it has.
+    review: Option<(Pin<Box<Sleep>>, Waker)>,
 }
 
 impl Buffers {
@@ -273,9 +274,14 @@ impl Buffers {
     pub(super) fn on_pending(&mut self, socket: BorrowedFd<'_>, context: &mut Context<'_>) {
         while self.send_loan.bytes + self.receive_loan.bytes > 0 {
             let interval = self.review_interval();
-            let review = self.review.get_or_insert_with(|| Box::pin(sleep(interval)));
-            if review.as_mut().poll(context).is_pending() {
+            let start = || (Box::pin(sleep(interval)), Waker::noop().clone());
+            let (review, waker) = self.review.get_or_insert_with(start);
+            // Polling a timer takes several atomic operations, which every request would pay for.
+            if !review.is_elapsed() && waker.will_wake(context.waker()) {
                 return;
+            }
+            if review.as_mut().poll(context).is_pending() {
+                return waker.clone_from(context.waker());
             }
             self.review = None;
             let _ = self.pay_for_output(socket, 0);

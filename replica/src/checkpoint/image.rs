@@ -32,6 +32,8 @@ const APPLICATION: u8 = 6;
 /// These two are only written from protocol version 4 on.
 const EXTENSION: u8 = 7;
 const EVENTS: u8 = 8;
+/// Only written from protocol version 5 on.
+const OUTAGE: u8 = 9;
 
 /// How an image represents the state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -333,6 +335,9 @@ impl Source {
             if let Some(extension) = &self.extension {
                 put_section(out, EXTENSION, extension);
             }
+            if let Some(words) = self.sessions.last_outage() {
+                put_section(out, OUTAGE, words.map(u64::to_le_bytes).as_flattened());
+            }
             if !self.omissions.is_empty() {
                 put_section(out, OMISSIONS, &self.omissions.encode());
             }
@@ -399,6 +404,11 @@ pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
             }
             (EXTENSION, section) => {
                 (preamble.restore_extension(section).is_some(), "the header of its events")
+            }
+            (OUTAGE, mut section) => {
+                let words = section.try_get_u64_le().ok().zip(section.try_get_u64_le().ok());
+                let restored = words.map(|it| preamble.sessions.restore_last_outage(it.into()));
+                (restored.is_some(), "its record of the last outage")
             }
             (EVENTS, section) => (preamble.events.add_runs(section).is_some(), "one of its events"),
             (OMISSIONS, section) => {
@@ -503,13 +513,9 @@ mod tests {
         for session in [82, 83] {
             let (after, principal) = (Slot(session), Some("principal"));
             let open = OpenNamed { session, ttl_ms: 84, after, name: "name", principal };
-            preamble.sessions.open_named(
-                Slot(session + 3),
-                &open,
-                quorate_consensus::PROTOCOL_SESSIONS,
-            );
+            preamble.sessions.open_named(Slot(session + 3), &open);
         }
-        preamble.sessions.hold(Slot(87), "lease", 88, quorate_consensus::PROTOCOL_SESSIONS);
+        preamble.sessions.hold(Slot(87), "lease", 88);
         while preamble.sessions.next_change().is_some() {}
 
         let store = EventStore::new(1_000);

@@ -2,6 +2,7 @@
 
 use crate::client::outcome::{Committed, Failure};
 use crate::client::pending::ReplySender;
+use crate::client::sessions::TableRead;
 use crate::status::{CheckpointTaken, Copies};
 use quorate_consensus::{Change, Configuration, MemberChange, NodeId, Slot};
 use std::time::Duration;
@@ -22,6 +23,7 @@ pub struct Initialized {
 pub(crate) enum Operation {
     ReadLog { first: Slot, reply: ReplySender<Committed> },
     Init(Init),
+    Sessions(TableRead),
     Ready { reply: ReplySender<()> },
     SafeToStop { reply: ReplySender<()> },
     AwaitTimeout { reply: ReplySender<()> },
@@ -45,6 +47,7 @@ impl Operation {
             Self::Copies { reply, .. } => drop(reply.send(Err(failure))),
             Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
             Self::Init(init) => init.reply(Err(failure)),
+            Self::Sessions(read) => read.fail(failure),
             Self::Ready { reply }
             | Self::SafeToStop { reply }
             | Self::AwaitTimeout { reply }

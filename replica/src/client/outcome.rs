@@ -201,6 +201,9 @@ pub enum Reason {
         "this command is not accepted from remote clients; propose it from a replica's own process"
     )]
     Privileged,
+    /// The application does not let this client subscribe to the topic.
+    #[error("the application does not let this client subscribe to the topic")]
+    Forbidden,
     /// A state machine or a front end tried to block on a request, which could deadlock.
     #[error(
         "a state machine or front end must not wait for a replica, because that could deadlock. \

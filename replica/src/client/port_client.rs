@@ -4,9 +4,12 @@ use crate::client::consistency::Consistency;
 use crate::client::group::RemoteGroup;
 use crate::client::handle::Handle;
 use crate::client::mailbox::Mailbox;
+use crate::client::operations::Operation;
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::request::{Body, Queries, Request};
+use crate::client::sessions::TableRead;
 use crate::client::view::Reader;
+use crate::state::guard::guard;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_consensus::{ReplyPayload, Slot};
@@ -18,6 +21,17 @@ use std::time::Duration;
 
 /// What became of a request, and the replica's applied slot at that point.
 pub type PortOutcome = Result<(Slot, GroupOutcome), Failure>;
+
+/// Takes a client's principal and a topic, and returns whether the client may subscribe to it.
+#[derive(Clone)]
+#[expect(clippy::type_complexity, reason = "this is the name for it")]
+pub struct SubscriptionFilter(pub Arc<dyn Fn(Option<&str>, &str) -> bool + Send + Sync>);
+
+impl std::fmt::Debug for SubscriptionFilter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SubscriptionFilter")
+    }
+}
 
 /// What a connection finds in its queue. Each has the ID that the connection has chosen.
 #[derive(Debug)]
@@ -45,6 +59,7 @@ pub struct PortClient {
 struct Inbox {
     letters: Mailbox<Letter>,
     waker: Waker,
+    principal: Option<Arc<str>>,
     is_closed: AtomicBool,
     /// The IDs of the cancelled queries that have no outcome yet.
     cancelled: Mutex<BTreeSet<u64>>,
@@ -61,11 +76,14 @@ impl Inbox {
 }
 
 impl PortClient {
-    /// Creates a client that wakes `waker` when its queue is no longer empty.
+    /// Creates a client that wakes `waker` when its queue is no longer empty. Its queries see
+    /// `principal` as their [caller's](crate::Context::principal).
     #[must_use]
-    pub fn new(waker: Waker) -> Self {
+    pub fn new(waker: Waker, principal: Option<&str>) -> Self {
         let (letters, is_closed, cancelled, has_cancelled) = Default::default();
-        let inbox = Arc::new(Inbox { letters, waker, is_closed, cancelled, has_cancelled });
+        let principal = principal.map(Arc::from);
+        let inbox =
+            Arc::new(Inbox { letters, waker, principal, is_closed, cancelled, has_cancelled });
         Self { inbox, unsent: Vec::new() }
     }
 
@@ -102,6 +120,23 @@ impl PortClient {
         let body = Body::Read { queries, consistency };
         let terms = replica.terms.with_timeout(timeout);
         replica.shared.stage(Request { terms, body }, &mut self.unsent);
+    }
+
+    /// Asks which of `sessions`, each a u64, are not open at this replica. That needs no log entry,
+    /// and has the same outcome as renewing them.
+    pub fn check_sessions(&mut self, replica: &Handle, id: u64, sessions: Bytes) {
+        let read = TableRead::Check { sessions, reply: self.reply(id, false) };
+        let body = Body::Operation(Box::new(Operation::Sessions(read)));
+        replica.shared.stage(Request { terms: replica.terms, body }, &mut self.unsent);
+    }
+
+    /// Whether the application lets this client subscribe to `topic`. A panic counts as a refusal.
+    #[must_use]
+    pub fn may_subscribe(&self, replica: &Handle, topic: &str) -> bool {
+        let Some(SubscriptionFilter(allows)) = &replica.shared.subscription_filter else {
+            return true;
+        };
+        guard(|| allows(self.inbox.principal.as_deref(), topic)).unwrap_or(false)
     }
 
     /// Passes the added requests to their `replica`. Call this before you add any for another.
@@ -186,6 +221,11 @@ impl PortReply {
         if let Some(inbox) = self.inbox.take() {
             inbox.post(letter(self.id, outcome));
         }
+    }
+
+    #[inline]
+    pub(crate) fn principal(&self) -> Option<&Arc<str>> {
+        self.inbox.as_ref()?.principal.as_ref()
     }
 
     /// Whether nobody waits for the outcome.

@@ -54,7 +54,10 @@ impl Quota {
     /// Counts the requests in `body` as waiting, or rejects them all if that would exceed a limit.
     #[inline]
     pub(crate) fn reserve(&self, body: &Body) -> Result<(), Reason> {
-        self.try_reserve(body.requests(), body.length()).map(std::mem::forget)
+        // The limit is for the application's commands. No session must expire because it is low.
+        let is_control = matches!(body, Body::Group { group, .. } if group.first == 0);
+        let reserve = if is_control { Self::add } else { Self::try_reserve };
+        reserve(self, body.requests(), body.length()).map(std::mem::forget)
     }
 
     #[inline]
@@ -67,6 +70,11 @@ impl Quota {
         if length > limit {
             return Err(Reason::TooLarge { length, limit });
         }
+        self.add(requests, length)
+    }
+
+    #[inline]
+    fn add(&self, requests: u32, length: usize) -> Result<Reservation<'_>, Reason> {
         let added = usage(requests, length);
         let used = self.used.fetch_add(added, Ordering::Relaxed) + added;
         let reservation = Reservation(self, added);

@@ -42,6 +42,7 @@ pub(crate) struct Shared {
     pub(crate) quota: Quota,
     /// [`NodeOptions::request_timeout`].
     pub(crate) request_timeout: Nanos,
+    pub(crate) subscription_filter: Option<crate::SubscriptionFilter>,
     /// [`NodeOptions::election_timeout_min`].
     pub(crate) election_timeout: Nanos,
     pub(crate) parking: Parking,
@@ -116,6 +117,7 @@ impl Shared {
             requests: Mailbox::default(),
             quota: Quota::new(options.unstable.requests_max, options.command_bytes_max),
             request_timeout: nanos(options.request_timeout),
+            subscription_filter: options.internal.subscription_filter.clone(),
             election_timeout: nanos(options.election_timeout_min),
             parking: Parking::default(),
             stopping: AtomicBool::new(false),

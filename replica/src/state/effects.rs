@@ -67,7 +67,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             match request {
                 SessionRequest::Keep { name, ttl } => {
                     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-                    self.sessions.hold(slot, &name, ttl_ms, self.protocol);
+                    self.sessions.hold(slot, &name, ttl_ms);
                 }
                 SessionRequest::End { name } => self.sessions.revoke(&name),
             }

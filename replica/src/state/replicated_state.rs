@@ -22,8 +22,8 @@ use crate::state::state_machine::{AnyStateMachine, AnyView, Context, REPLY_BYTES
 use crate::state::version::UnsupportedVersion;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{
-    CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, OpenNamed,
-    ResetTime, SessionCommand, take_group, take_item,
+    CONTROL_SESSION, CommandLimit, CompareStates, EndSession, Group, GroupHeader, NewCluster,
+    OpenNamed, ResetTime, SessionCommand, take_group, take_item,
 };
 use quorate_consensus::checksum;
 use quorate_consensus::session::{Admission, SessionTable};
@@ -217,6 +217,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         self.version = configuration.application_version;
         // A restored cluster may start with a newer protocol than its backup has.
         self.protocol = configuration.protocol.max(self.first_protocol);
+        self.sessions.set_protocol(self.protocol);
         self.machine.set_unversioned(configuration.is_unversioned);
     }
 
@@ -469,9 +470,12 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
                 outcomes.on_session_command(command.session());
             } else if let Some(open) = OpenNamed::decode(item) {
                 if self.sessions.is_extended() {
-                    self.sessions.open_named(slot, &open, self.protocol);
+                    self.sessions.open_named(slot, &open);
                 }
                 outcomes.on_session_command(open.session);
+            } else if let Some(end) = EndSession::decode(item) {
+                self.sessions.end_for_operator(end);
+                outcomes.on_session_command(end.id);
             } else if CompareStates::decode(item).is_some() {
                 self.is_compared = true;
             } else if let Some(NewCluster { cluster, uncertain_after }) = NewCluster::decode(item)

@@ -21,6 +21,7 @@
 use super::parts::RESOLVED_BYTES_MAX;
 use super::replicated_state::{Position, ReplicatedState};
 use crate::checkpoint::view::CheckpointView;
+use crate::client::group::renewed;
 use crate::state::guard::guard;
 use crate::state::scope::{Mode, Scope};
 use crate::state::state_machine::{AnyStateMachine, Context, StateMachine};
@@ -159,11 +160,12 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         copy.entered = self.entered;
         copy.budget = self.budget;
 
-        // The table may have thousands of sessions. They only affect each other when one is opened,
-        // and when the table shrinks, which the next slot would do first anyway.
+        // The table may have thousands of sessions. They only affect each other when one is opened
+        // or ended, and when the table shrinks, which the next slot would do first anyway.
         self.sessions.shrink();
         let named = || groups(batch).map(|group| group.header.session);
-        copy.sessions = if named().any(|session| session == CONTROL_SESSION) {
+        let mut controls = groups(batch).filter(|group| group.header.session == CONTROL_SESSION);
+        copy.sessions = if controls.any(|group| !renewed(group.commands).all(|it| it.is_some())) {
             self.sessions.clone()
         } else {
             self.sessions.only(named())

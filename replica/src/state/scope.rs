@@ -12,6 +12,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::put_item;
 use quorate_consensus::session::SessionInfo;
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A larger buffer is freed after its slot.
@@ -71,6 +72,8 @@ struct Buffers {
 thread_local! {
     static FLAGS: Flags = const { Flags::outside() };
     static BUFFERS: RefCell<Buffers> = RefCell::default();
+    /// The caller of the running query.
+    static PRINCIPAL: RefCell<Option<Arc<str>>> = const { RefCell::new(None) };
 }
 
 /// The [`Flags::spent`] that exceeds every budget.
@@ -98,6 +101,15 @@ impl Context {
     #[must_use]
     pub fn session(&self) -> Option<SessionInfo> {
         BUFFERS.with_borrow(|buffers| buffers.session.clone())
+    }
+
+    /// Who is calling, according to its verified TLS certificate. In `query`, that is the remote
+    /// client. In `apply`, it is the [principal](SessionInfo::principal) of the command's session.
+    /// It is `None` for a caller without a clear name, and for one in this process.
+    #[must_use]
+    pub fn principal(&self) -> Option<Arc<str>> {
+        let of_session = || Some(self.session()?.principal()?.into());
+        PRINCIPAL.with_borrow(Clone::clone).or_else(of_session)
     }
 
     /// Sends `payload` to the subscribers of `topic`, once the slot has been applied.
@@ -298,6 +310,18 @@ pub struct Effects {
 }
 
 impl Effects {
+    /// Runs `call`, in which [`Context::principal`] returns `principal`. Use this to test a query.
+    pub fn query_as<R>(principal: impl Into<Arc<str>>, call: impl FnOnce() -> R) -> R {
+        struct Restore(Option<Arc<str>>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                PRINCIPAL.set(self.0.take());
+            }
+        }
+        let _restore = Restore(PRINCIPAL.replace(Some(principal.into())));
+        call()
+    }
+
     /// Lets a unit test call a state machine without a replica. Within `call`,
     /// [`Context::session`] returns `session`.
     ///

@@ -262,6 +262,7 @@ impl Mailbox {
             return Err(io::ErrorKind::InvalidData.into());
         }
         self.clear();
+        self.buffer.reserve(length);
         self.memory.append_out(POSTS + start, length, &mut self.buffer);
         self.posts_bytes = start + length.next_multiple_of(8);
         Ok(true)
@@ -281,6 +282,7 @@ impl Mailbox {
             if start > self.message_bytes_max {
                 return Err(io::ErrorKind::InvalidData.into());
             }
+            self.buffer.reserve(header.length.into());
             self.memory.append_out(PART, header.length.into(), &mut self.buffer);
             if header.tag != 0 {
                 return Ok(header.tag);

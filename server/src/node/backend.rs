@@ -270,7 +270,7 @@ fn rejection(reason: Reason) -> SubmitError {
         }
 
         // These concern the request itself.
-        NotApplied(_) | QueryFailed(_) | ReplyDropped | Malformed | Undecodable | Privileged
+        NotApplied(_) | QueryFailed(_) | ReplyDropped | Malformed | Undecodable | Privileged | Forbidden
         | InsideStateMachine | WrongType(_)
         // These only come from administrative requests and remote clients.
         | Members(_) | InProgress | AlreadyVoter(_) | VoterAbsent(_) | NotInitialized(_)

@@ -52,7 +52,7 @@ impl Caller {
         let opening = Some(client.open_session("name", Duration::from_secs(1)));
         let at_least = client.query(b"query", Consistency::AtLeast(Slot(3)));
         let requests = vec![client.propose(b"one"), client.propose(b"two"), at_least];
-        state.on_greeting(Ok::<_, &str>(&welcome()), Nanos(0)).expect("the welcome is valid");
+        assert!(state.on_greeting("replica", Ok(&welcome()), Nanos(0)));
         let mut caller =
             Self { state, _client: client, requests, opening, feed, sent: BytesMut::new() };
         caller.step(Nanos(0));

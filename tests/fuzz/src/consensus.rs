@@ -14,6 +14,7 @@ use quorate_consensus::{
 pub fn batch_groups(data: &[u8]) {
     let mut extended = SessionTable::new();
     extended.extend();
+    extended.set_protocol(quorate_consensus::PROTOCOL_NEWEST);
     apply_groups(data, SessionTable::new());
     apply_groups(data, extended);
 }
@@ -54,7 +55,7 @@ fn apply(table: &mut SessionTable, slot: Slot, group: &Group, whole: bool) {
             if let Some(command) = SessionCommand::decode(item) {
                 table.control(slot, command);
             } else if let Some(open) = OpenNamed::decode(item).filter(|_| table.is_extended()) {
-                table.open_named(slot, &open, quorate_consensus::PROTOCOL_NEWEST);
+                table.open_named(slot, &open);
             }
         }
         return;

@@ -92,9 +92,9 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     table.extend();
     for (session, principal) in [(3, None), (5, Some("gateway"))] {
         let open = OpenNamed { session, ttl_ms: 50, after: Slot(session), name: "east", principal };
-        table.open_named(Slot(session), &open, quorate_consensus::PROTOCOL_NEWEST);
+        table.open_named(Slot(session), &open);
     }
-    table.hold(Slot(6), "lease", 0, quorate_consensus::PROTOCOL_NEWEST);
+    table.hold(Slot(6), "lease", 0);
 
     let sections = [(EXTENSION, extension.into()), (EVENTS, runs.freeze())];
     let mut seed = Vec::new();

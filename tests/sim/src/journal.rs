@@ -13,10 +13,10 @@ use quorate_consensus::session::{Ended, SessionInfo};
 use quorate_replica::{Effects, SessionRequest};
 use std::collections::BTreeMap;
 
-/// A longer step of replicated time is an outage (rule S21).
-const OUTAGE_MS: u64 = 1_000;
-/// An outage restarts a session that has been silent for up to its time to live plus this.
-const RECONNECT_MS: u64 = 3_000;
+/// What elections and outages can add to a time to live, in all (rule S21).
+const GRACE_MS: u64 = 3_000;
+/// How long a dead client's last renewals may be under way between the replicas.
+const TRANSIT_MS: u64 = 500;
 /// The most that an event adds to its topic and payload in a replica's store.
 const EVENT_OVERHEAD_BYTES: usize = 128;
 
@@ -55,8 +55,8 @@ struct OpenSession {
     ttl_ms: u64,
     /// The most time that may count against it. Renewals are invisible here, and only lower that.
     silent_ms: u64,
-    /// The same, including outages.
-    unheard_ms: u64,
+    /// The most time that it has left, if nobody can renew it unseen.
+    left_ms: Option<u64>,
     applied: usize,
     /// Whether one of its own commands has ended it.
     is_revoked: bool,
@@ -87,7 +87,7 @@ pub(crate) struct Journal {
     last_id: u64,
     /// By session ID: why it has ended.
     pub(crate) ends: BTreeMap<u64, Ended>,
-    /// The slot and the time to live of each expired session.
+    /// The slot and the time to live of each session that has expired without a grace period.
     expiries: Vec<(u64, u64)>,
     /// By leadership: two slots between which its barrier lies.
     pub(crate) barriers: BTreeMap<Ballot, (u64, u64)>,
@@ -171,13 +171,15 @@ impl Journal {
         let step_ms = call.time_ns / 1_000_000 - before_ns / 1_000_000;
         let elapsed_ms = self.elapsed_ms.last_key_value().map_or(0, |(_, ms)| *ms);
         self.elapsed_ms.insert(slot, elapsed_ms + step_ms);
+        let shortest_ms = self.open.values().map(|session| session.ttl_ms).min().unwrap_or(0);
         for session in self.open.values_mut() {
-            // A step counts for two intervals of the leader's timestamps at most.
-            session.silent_ms += step_ms.min((session.ttl_ms / 4).clamp(10, 500));
-            if step_ms > OUTAGE_MS && session.unheard_ms <= session.ttl_ms + RECONNECT_MS {
-                session.silent_ms = 0;
+            // A long step counts for two ticks at least, and otherwise for half of what is left.
+            session.silent_ms += step_ms.min(session.ttl_ms.max(GRACE_MS) / 2);
+            if session.left_ms == Some(0) && step_ms > 0 {
+                return Err(format!("S21: {session:?} outlasts its grace period"));
             }
-            session.unheard_ms += step_ms;
+            let counted_ms = step_ms.min(2 * (shortest_ms / 8).clamp(5, 250));
+            session.left_ms = session.left_ms.map(|left_ms| left_ms.saturating_sub(counted_ms));
             if step_ms > session.ttl_ms && session.has_client {
                 session.has_seen_outage = true;
                 self.coverage.inject(Scenario::OutageDuringSession);
@@ -203,7 +205,7 @@ impl Journal {
                 open.applied
             ));
         }
-        (open.applied, open.silent_ms, open.unheard_ms) = (before + 1, 0, 0);
+        (open.applied, open.silent_ms, open.left_ms) = (before + 1, 0, None);
         if std::mem::take(&mut open.has_seen_outage) {
             self.coverage.observe(Scenario::OutageDuringSession);
         }
@@ -230,7 +232,7 @@ impl Journal {
             is_kept: kept_ms.is_some(),
             ttl_ms,
             silent_ms: 0,
-            unheard_ms: 0,
+            left_ms: None,
             applied: 0,
             is_revoked: false,
             has_seen_outage: false,
@@ -248,7 +250,9 @@ impl Journal {
         self.ends.insert(info.id(), why);
         let is_true = match why {
             Ended::Expired => {
-                self.expiries.push((slot, session.ttl_ms));
+                if session.silent_ms < session.ttl_ms + GRACE_MS {
+                    self.expiries.push((slot, session.ttl_ms.min(GRACE_MS)));
+                }
                 self.coverage.observe(match session.has_client {
                     true => Scenario::ClientDies,
                     false => Scenario::KeptSession,
@@ -282,8 +286,10 @@ impl Journal {
                 if is_late && session.slot < slot || NAMES.contains(&name.as_str()) {
                     session.ttl_ms = session.ttl_ms.min(ttl_ms);
                 } else {
-                    (session.ttl_ms, session.silent_ms, session.unheard_ms) = (ttl_ms, 0, 0);
+                    (session.ttl_ms, session.silent_ms) = (ttl_ms, 0);
                 }
+                let is_exact = session.silent_ms == 0 && !NAMES.contains(&name.as_str());
+                session.left_ms = is_exact.then(|| ttl_ms.saturating_add(GRACE_MS + 1));
             }
             SessionRequest::End { name } => {
                 if let Method::Apply { session: Some(own), .. } = &call.method
@@ -313,7 +319,14 @@ impl Journal {
         Ok(())
     }
 
-    /// Checks that every election has given the sessions a whole time to live (rule S21).
+    /// Nothing that the client of `info` has sent is still on its way to a replica, or waiting there.
+    pub(crate) fn on_deserted(&mut self, info: &SessionInfo) {
+        if let Some(session) = self.open.get_mut(info.name()).filter(|it| it.info == *info) {
+            session.left_ms = Some(self.expected.ttl_ms + GRACE_MS + TRANSIT_MS);
+        }
+    }
+
+    /// Checks that the sessions have had time to reconnect after an election (rule S21).
     pub(crate) fn check_elections(&self) -> Result<(), String> {
         for (slot, ttl_ms) in &self.expiries {
             let earlier = self.barriers.iter().filter(|(_, (_, last))| last < slot);

@@ -6,6 +6,7 @@
 
 mod connection;
 mod holder;
+mod witness;
 
 use crate::coverage::Scenario;
 use crate::journal::Expected;
@@ -16,7 +17,7 @@ use crate::shape::{MS, SessionsShape, Shape};
 use crate::subscriber::{Facts, LocalSubscriber, Subscriber};
 use crate::world::{World, WorldEvent};
 use bytes::Bytes;
-use connection::Connection;
+use connection::{Connection, Dial};
 use holder::Holder;
 use quorate::client::Prefer;
 use quorate::client_protocol::ClientState;
@@ -60,7 +61,7 @@ pub(crate) struct Remote {
     /// Whether it knows the addresses of all replicas.
     knows_all: bool,
     /// Whether it does nothing but hold a named session, over connections without faults. It may
-    /// lose the session only if a running replica has failed it.
+    /// lose the session only if no replica serves. Its link may be slow, and it sends bursts.
     is_steady: bool,
     holder: Holder,
     subscribers: Vec<Subscriber>,
@@ -68,9 +69,11 @@ pub(crate) struct Remote {
     failed: BTreeMap<u64, u32>,
     random: Random,
     connection: Option<Connection>,
+    sides: Vec<Connection>,
+    dials: Vec<Dial>,
     /// Connections that it has left. The replica may still read from them.
     abandoned: Vec<Connection>,
-    /// It does nothing before this time: it waits for a connection, or sleeps.
+    /// It sleeps until this time.
     idle_until: u64,
     next_request_at: u64,
     in_flight: Vec<InFlight>,
@@ -111,6 +114,8 @@ impl Remote {
             failed: BTreeMap::new(),
             random,
             connection: None,
+            sides: Vec::new(),
+            dials: Vec::new(),
             abandoned: Vec::new(),
             idle_until: 0,
             next_request_at: 0,
@@ -192,8 +197,11 @@ impl World {
     /// Runs after a turn of `node`, which may have answered calls.
     pub(crate) fn poll_remotes(&mut self, node: usize) {
         for index in 0..self.remotes.len() {
-            let connection = self.remotes[index].as_ref().and_then(|it| it.connection.as_ref());
-            if connection.is_some_and(|it| it.waits_for(node)) {
+            let remote = self.remotes[index].iter();
+            if remote
+                .flat_map(|it| it.connection.iter().chain(&it.sides))
+                .any(|it| it.waits_for(node))
+            {
                 self.step_remote(index, false);
             }
         }
@@ -224,7 +232,8 @@ impl World {
     /// Replaces the client's process. Only the positions of its subscribers survive.
     fn restart_remote(&mut self, remote: &mut Remote) {
         self.end_process(remote);
-        remote.abandoned.extend(remote.connection.take());
+        remote.abandoned.extend(remote.connection.take().into_iter().chain(remote.sides.drain(..)));
+        remote.dials.clear();
         remote.holder.forget();
         remote.subscribers.iter_mut().for_each(Subscriber::unsubscribe);
         remote.knows_all = remote.options.addresses.len() == self.shape.nodes;

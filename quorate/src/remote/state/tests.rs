@@ -1,11 +1,14 @@
 use super::*;
 use crate::Session;
-use crate::remote::wire::take_client_message;
+use crate::remote::wire::{Cluster, VERSIONS, take_client_message};
 use bytes::Bytes;
-use quorate_consensus::Slot;
-use quorate_consensus::batch::{CONTROL_SESSION, GroupHeader, put_item, take_group};
+use quorate_consensus::batch::{
+    CONTROL_SESSION, GroupHeader, SessionCommand, put_item, take_group, take_item,
+};
 use quorate_consensus::session::Ended;
+use quorate_consensus::{NodeId, Slot};
 use quorate_replica::{ApplicationIdentity, Consistency, GroupOutcome, Pending};
+use std::io::ErrorKind;
 use std::time::Duration;
 
 const IDLE_MS: u64 = 600_000;
@@ -22,7 +25,9 @@ struct Tested {
 impl Tested {
     fn new() -> Self {
         let (state, client) = ClientState::with_client(&ClientOptions::new(["a", "b"]), 7);
-        Self { state, client, now: Nanos(0), last_id: 0 }
+        let mut tested = Self { state, client, now: Nanos(0), last_id: 0 };
+        assert!(tested.greet("b", &welcome(2, 2)));
+        tested
     }
 
     fn opened() -> Self {
@@ -33,15 +38,16 @@ impl Tested {
         tested
     }
 
-    /// Opens a named session, whose first renewal has been answered.
     fn session(&mut self) -> Session {
-        let opening = self.client.open_session("a", Duration::from_secs(4));
+        self.session_of(4)
+    }
+
+    fn session_of(&mut self, seconds: u64) -> Session {
+        let opening = self.client.open_session("a", Duration::from_secs(seconds));
         for outcome in [GroupOutcome::NoSession, GroupOutcome::Applied([1; 8][..].into())] {
             assert_eq!(self.send().len(), 1);
             self.answer(Ok((Slot(3), outcome)));
         }
-        self.send();
-        self.answer(applied(&[]));
         opening.wait().unwrap()
     }
 
@@ -85,7 +91,8 @@ impl Tested {
 
     fn answer_to(&mut self, id: u64, outcome: Outcome) {
         let mut reply = BytesMut::new();
-        ReplicaMessage::Outcome { id, leader: None, stamp_ms: 1_000, outcome }.encode(&mut reply);
+        let leader = self.state.route.leader;
+        ReplicaMessage::Outcome { id, leader, stamp_ms: 1_000, outcome }.encode(&mut reply);
         assert_eq!(self.state.on_input(&mut reply, self.now), None);
     }
 
@@ -93,27 +100,63 @@ impl Tested {
         self.answer_to(self.last_id, outcome);
     }
 
-    /// Completes a handshake with a cluster whose election timeout is 200 ms.
-    fn welcome(&mut self, node: u16, leader: u16) {
-        let members = (1..=3).map(|node| (NodeId(node), String::new())).collect();
-        let welcome = ReplicaMessage::Welcome {
-            version: VERSIONS.newest,
-            shard: 0,
-            node: NodeId(node),
-            leader: Some(NodeId(leader)),
-            command_bytes_max: 1 << 20,
-            election_timeout_us: 200_000,
-            cluster: Cluster { id: 1, configuration: 1, members },
-            application: ApplicationIdentity::new(crate::MachineKind::Raw, Some("store"), "", 1)
-                .encode(),
-            streams: None,
-        };
-        self.state.on_greeting(Ok::<_, &str>(&welcome), self.now).unwrap();
+    fn greet(&mut self, address: &str, welcome: &ReplicaMessage) -> bool {
+        self.state.on_greeting(address, Ok(welcome), self.now)
+    }
+
+    fn dial(&mut self) -> Option<String> {
+        self.state.poll_dial(self.now)
+    }
+
+    /// Opens the side connections that the client wants, and returns their addresses.
+    fn open_sides(&mut self) -> Vec<String> {
+        let addresses = Vec::from_iter(std::iter::from_fn(|| self.state.poll_side()));
+        for address in &addresses {
+            let welcome = welcome(if address == "a" { 1 } else { 2 }, 2);
+            assert!(self.state.on_side_greeting(address, &welcome, self.now));
+        }
+        addresses
+    }
+
+    /// Answers all that was sent through a side connection, and returns how much that was.
+    fn answer_side(&mut self, address: &str, leader: u16) -> usize {
+        let (mut out, mut replies, leader) =
+            (BytesMut::new(), BytesMut::new(), Some(NodeId(leader)));
+        assert!(self.state.poll_side_transmit(address, &mut out, self.now));
+        let messages = std::iter::from_fn(|| take_client_message(&mut out, 1 << 20).unwrap());
+        let answer =
+            |id| ReplicaMessage::Outcome { id, leader, stamp_ms: 0, outcome: applied(&[]) };
+        let count = messages.map(|message| answer(message.id()).encode(&mut replies)).count();
+        assert!(self.state.on_side_input(address, &mut replies, self.now));
+        count
     }
 
     fn lose_connection(&mut self) {
         self.state.on_disconnect(Disconnect::Upgrade, self.now);
     }
+}
+
+/// From a cluster whose election timeout is 200 ms.
+fn welcome(node: u16, leader: u16) -> ReplicaMessage {
+    let members = (1..=3).map(|node| (NodeId(node), String::new())).collect();
+    ReplicaMessage::Welcome {
+        version: VERSIONS.newest,
+        shard: 0,
+        node: NodeId(node),
+        leader: Some(NodeId(leader)),
+        command_bytes_max: 1 << 20,
+        election_timeout_us: 200_000,
+        cluster: Cluster { id: 1, configuration: 1, members },
+        application: ApplicationIdentity::new(crate::MachineKind::Raw, Some("store"), "", 1)
+            .encode(),
+        streams: None,
+    }
+}
+
+/// The answer to a renewal or a check of a session that is not open.
+fn not_open(slot: u64, session: u64, why: Option<Ended>) -> Outcome {
+    let list = [&session.to_le_bytes()[..], &[why.map_or(0, |why| why as u8)]].concat();
+    Ok((Slot(slot), GroupOutcome::Applied(list.into())))
 }
 
 fn applied(texts: &[&str]) -> Outcome {
@@ -269,7 +312,8 @@ fn impatient_queries_leave_a_silent_replica() {
     let mut pendings = Vec::new();
     let has_left = (0..5_000).step_by(10).any(|now_ms| {
         pendings.extend((now_ms % 400 == 0).then(|| client.query(b"", Consistency::Stale)));
-        tested.at(now_ms).try_send().is_err()
+        tested.at(now_ms).send();
+        tested.dial().is_some()
     });
     assert!(has_left);
 }
@@ -284,7 +328,9 @@ fn waiting_query_needs_only_pongs() {
         tested.answer(applied(&[]));
     }
     tested.at(5_000).send();
-    assert_eq!(tested.at(6_500).try_send(), Err(Disconnect::Next(Reason::TimedOut)));
+    assert_eq!(tested.dial(), None);
+    tested.at(6_500).send();
+    assert_eq!(tested.dial().as_deref(), Some("a"));
 }
 
 #[test]
@@ -312,47 +358,73 @@ fn only_requests_need_a_timer() {
 }
 
 #[test]
-fn busy_client_moves_when_due() {
+fn client_uses_its_connection_until_another_is_ready() {
     let mut tested = Tested::opened();
-    for leader in [2, 1] {
-        tested.state.on_disconnect(Disconnect::To(0), Nanos(0));
-        tested.welcome(2, leader);
+    tested.state.route.leader = Some(NodeId(1));
+    assert_eq!(tested.dial().as_deref(), Some("a"));
+    let pendings =
+        ["x", "y"].map(|text| (tested.propose(text, 5_000), tested.send(), tested.last_id));
+    tested.answer_to(pendings[0].2, applied(&["X"]));
+
+    assert!(tested.greet("a", &welcome(1, 1)));
+    assert_eq!(tested.numbers(), (2, 2, 1), "what was in flight");
+    tested.answer(applied(&["Y"]));
+    assert_eq!(pendings.map(|it| it.0.wait().unwrap()), ["X", "Y"]);
+}
+
+#[test]
+fn new_connection_waits_briefly_for_the_leader() {
+    let mut tested = Tested::new();
+    tested.state.route.leader = Some(NodeId(1));
+    assert_eq!((tested.send(), tested.dial().is_some()), (vec![], true));
+    assert_eq!(tested.at(100).send().len(), 1);
+}
+
+#[test]
+fn one_connection_asks_who_replaces_a_silent_leader() {
+    let mut tested = Tested::opened();
+    tested.lose_connection();
+    let _pending = tested.propose("x", 5_000);
+    tested.send();
+    assert_eq!(tested.at(199).open_sides(), [""; 0]);
+    assert_eq!(tested.at(200).open_sides(), ["a"]);
+    for now_ms in [300, 400, 500] {
+        assert_eq!((tested.answer_side("a", 2), tested.dial()), (1, None));
+        assert_eq!(tested.at(now_ms).open_sides(), [""; 0]);
     }
-    assert_eq!(tested.state.poll_timeout(Nanos(0)), Some(Nanos::from_millis(1_000)));
-    let _pending = tested.propose("x", 5_000);
-    tested.send();
-    assert_eq!(tested.at(1_000).try_send(), Err(Disconnect::To(1)));
+    tested.answer_side("a", 1);
+    assert_eq!(tested.dial().as_deref(), Some("a"));
 }
 
 #[test]
-fn wrong_guess_at_the_leader_delays_no_move() {
+fn stale_reads_hide_no_unanswered_command() {
     let mut tested = Tested::opened();
-    tested.state.on_disconnect(Disconnect::To(0), Nanos(0));
-    tested.welcome(2, 1);
-    assert_eq!(tested.try_send(), Err(Disconnect::To(1)));
+    let _pending = tested.propose("x", 5_000);
+    tested.send();
+    let left_at = (100..5_000).step_by(100).find(|now_ms| {
+        let _read = tested.client.query(b"", Consistency::Stale);
+        tested.at(*now_ms).send();
+        tested.answer(applied(&["answer"]));
+        tested.dial().is_some()
+    });
+    assert_eq!(left_at, Some(1_500));
 }
 
 #[test]
-fn move_to_a_silent_leader_ends_with_its_election_timeout() {
-    let mut tested = Tested::opened();
-    tested.welcome(2, 2);
-    let _pending = tested.propose("x", 5_000);
-    tested.send();
-    tested.at(1).answer(applied(&["done"]));
-    assert_eq!(tested.state.connect_timeout(), CONNECT_TIMEOUT);
-    tested.state.on_disconnect(Disconnect::To(0), tested.now);
-    assert_eq!(tested.state.connect_timeout(), Nanos::from_millis(200));
-}
-
-#[test]
-fn upgraded_client_asks_who_replaces_a_silent_leader() {
-    let mut tested = Tested::opened();
-    tested.welcome(2, 2);
-    tested.state.on_disconnect(Disconnect::Upgrade, Nanos(0));
-    let _pending = tested.propose("x", 5_000);
-    tested.send();
-    assert_eq!(tested.state.poll_scout(Nanos::from_millis(199)), None);
-    assert_eq!(tested.state.poll_scout(Nanos::from_millis(200)).as_deref(), Some("a"));
+fn refused_client_fails_its_feeds() {
+    for (kind, fails) in [(ErrorKind::PermissionDenied, true), (ErrorKind::TimedOut, false)] {
+        let mut tested = Tested::opened();
+        let mut feed = tested.client.subscribe_to("topic", Position::START);
+        tested.send();
+        tested.state.on_disconnect(Disconnect::Next(Reason::Stopped), tested.now);
+        for now_ms in (0..11_000).step_by(100) {
+            let address = tested.at(now_ms).dial().unwrap();
+            tested.state.on_greeting(&address, Err(&kind.into()), tested.now);
+            assert!(now_ms >= 10_000 || feed.try_next().is_ok());
+        }
+        assert_eq!(feed.try_next().is_err(), fails);
+        assert!(tested.client.last_error().unwrap().to_string().contains(&kind.to_string()));
+    }
 }
 
 /// Without a leader, every replica refuses to open the session.
@@ -362,6 +434,7 @@ fn refused_session_waits_for_commands() {
     tested.send();
     tested.answer(Err(Failure::Rejected(Reason::NoLeader)));
     tested.state.on_disconnect(Disconnect::Next(Reason::NoLeader), Nanos(0));
+    tested.greet("b", &welcome(2, 2));
     assert_eq!(tested.at(1_000).send(), []);
     assert_eq!(tested.state.poll_timeout(tested.now), None);
 
@@ -459,11 +532,68 @@ fn waiting_for_room_is_no_timeout() {
 
 // Rule S21.
 #[test]
-fn named_session_leaves_a_silent_replica_in_time() {
+fn late_renewal_goes_around_the_connection() {
     let mut tested = Tested::opened();
-    let _session = tested.session();
+    tested.state.election_timeout = Nanos(u64::MAX);
+    let session = tested.session();
     assert_eq!(tested.at(1_000).group().session, CONTROL_SESSION);
-    assert_eq!(tested.at(2_000).try_send(), Err(Disconnect::Next(Reason::TimedOut)));
+    assert_eq!(tested.at(1_500).open_sides(), ["b"]);
+    assert_eq!(tested.at(2_000).open_sides(), ["a"]);
+    assert_eq!(session.certain_until_nanos(), Nanos::from_millis(3_600));
+    assert_eq!(tested.at(2_400).answer_side("a", 2), 1);
+    assert_eq!(session.certain_until_nanos(), Nanos::from_millis(5_600));
+}
+
+// Rule S21.
+#[test]
+fn holder_is_in_doubt_before_its_session_can_expire() {
+    let mut tested = Tested::opened();
+    let session = tested.session();
+    let mut doubt = session.in_doubt();
+    tested.send();
+    let context = &mut std::task::Context::from_waker(std::task::Waker::noop());
+    let told_at = (0..5_000).find(|now_ms| {
+        tested.at(*now_ms);
+        std::pin::Pin::new(&mut doubt).poll(context).is_ready()
+    });
+    assert_eq!(told_at, Some(3_600));
+}
+
+#[test]
+fn one_rare_command_renews_all_sessions() {
+    let mut tested = Tested::opened();
+    let _sessions = Vec::from_iter((0..100).map(|_| tested.session_of(3_600)));
+    tested.at(20_000).send();
+    assert_eq!(tested.state.poll_timeout(tested.now), Some(Nanos::from_millis(900_000)));
+    assert_eq!(tested.at(900_000).group().count, 101);
+}
+
+#[test]
+fn awaited_end_is_found_without_a_renewal() {
+    let mut tested = Tested::opened();
+    let session = tested.session_of(3_600);
+    let ended = session.ended();
+    tested.send();
+    let [ClientMessage::Check { sessions, .. }] = &tested.at(1_000).send()[..] else { panic!() };
+    tested.answer(not_open(
+        9,
+        u64::from_le_bytes(sessions[..].try_into().unwrap()),
+        Some(Ended::Fenced),
+    ));
+    assert_eq!((ended.wait(), session.certain_until_nanos()), (Ok(Ended::Fenced), Nanos(0)));
+}
+
+#[test]
+fn session_that_is_reported_as_ended_is_still_closed() {
+    let mut tested = Tested::opened();
+    let closed = tested.session().close();
+    tested.send();
+    tested.at(10_000).lose_connection();
+    assert_eq!(closed.wait(), Err(Failure::Unknown(Reason::TimedOut)));
+    assert_eq!(tested.at(60_000).group().session, CONTROL_SESSION);
+    tested.answer(Ok((Slot(9), GroupOutcome::Ended(Ended::Closed))));
+    tested.lose_connection();
+    assert_eq!(tested.send(), []);
 }
 
 #[test]
@@ -483,12 +613,12 @@ fn waiting_queries_hold_up_no_others() {
 fn lagging_replica_ends_no_session() {
     let mut tested = Tested::opened();
     let session = tested.session();
-    tested.lose_connection();
-    assert_eq!(tested.send().len(), 1);
-    tested.answer(Ok((Slot(2), GroupOutcome::NoSession)));
+    let [ClientMessage::Group { group, .. }] = &tested.at(1_000).send()[..] else { panic!() };
+    let item = take_item(&mut take_group(&mut &group[..]).unwrap().commands).unwrap();
+    tested.answer(not_open(2, SessionCommand::decode(item).unwrap().session(), None));
 
     let reply = session.propose(b"a");
-    assert_eq!(tested.send().len(), 2, "the renewal again, and the command");
+    assert_eq!(tested.send().len(), 1);
     tested.answer(applied(&["done"]));
     assert_eq!(reply.wait().unwrap(), "done");
 }

@@ -7,8 +7,8 @@ fn client_messages() -> Vec<ClientMessage> {
     };
     let versions = WireVersions { oldest: 2, newest: 5 };
     vec![
-        ClientMessage::Hello { versions, shard: None, is_for_renewals: false },
-        ClientMessage::Hello { versions, shard: Some(0), is_for_renewals: false },
+        ClientMessage::Hello { versions, shard: None, is_side: false },
+        ClientMessage::Hello { versions, shard: Some(0), is_side: false },
         ClientMessage::Group { id: 4, group: Bytes::from_static(b"anything") },
         queries(5, Consistency::Stale),
         queries(6, Consistency::Linearizable),
@@ -18,7 +18,7 @@ fn client_messages() -> Vec<ClientMessage> {
         ClientMessage::Ping { id: 3 },
         ClientMessage::Proof { code: Bytes::from_static(b"code") },
         ClientMessage::Cancel { id: 8 },
-        ClientMessage::Hello { versions, shard: Some(2), is_for_renewals: false },
+        ClientMessage::Hello { versions, shard: Some(2), is_side: false },
     ]
 }
 

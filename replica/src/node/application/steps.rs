@@ -179,6 +179,7 @@ impl Running<'_> {
             Ok(finished) => finished,
             Err(problem) => {
                 self.parts.fail_application(problem);
+                self.read_session_table();
                 return self.report_application();
             }
         };
@@ -213,6 +214,9 @@ impl Running<'_> {
             Work::Apply(slot) => self.deliver_outcomes(slot, started_at),
         }
 
+        if !self.parts.clients.table_reads.is_empty() {
+            self.read_session_table();
+        }
         // Once a client has its reply, it must not be told next that this replica is unavailable.
         if self.parts.monitor.is_outdated_by(self.parts.clients.sessions.local.answered_at()) {
             self.parts.check_requests(Some(self.core));
@@ -247,7 +251,8 @@ impl Running<'_> {
         for outcome in outcomes {
             clients.sessions.deliver(outcome, table, leads, at, metrics);
         }
-        clients.sessions.proxy.measure(now);
+        let record = |micros, times| metrics.histograms.request.record_many(micros, times);
+        clients.sessions.proxy.measure(now, record);
         application.wake_subscribers();
 
         if let Some((view, format)) = application.take_compared() {

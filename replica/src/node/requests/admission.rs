@@ -84,12 +84,19 @@ impl Running<'_> {
     #[cold]
     fn operate(&mut self, operation: Operation, terms: Terms) {
         let now = self.parts.env.now();
-        if !matches!(operation, Operation::ReadLog { .. } | Operation::Init(_)) {
+        if !matches!(
+            operation,
+            Operation::ReadLog { .. } | Operation::Init(_) | Operation::Sessions(_)
+        ) {
             self.core.wake_up(now);
         }
         match operation {
             Operation::ReadLog { first, reply } => {
                 self.parts.clients.log_reads.push(first, reply, terms);
+            }
+            Operation::Sessions(read) => {
+                self.parts.clients.table_reads.push(read);
+                self.read_session_table();
             }
             Operation::Ready { reply } => self.await_ready(reply, terms),
             Operation::AwaitTimeout { reply } => self.await_timeout(reply, terms),
@@ -131,6 +138,18 @@ impl Running<'_> {
                     .inspect_err(|error| tracing::warn!(%error, "membership change rejected"));
                 let _ = reply.send(outcome.map_err(Failure::Rejected));
             }
+        }
+    }
+
+    /// Answers the requests for the session table, unless a task has it.
+    #[cold]
+    pub(crate) fn read_session_table(&mut self) {
+        let (failure, slot) = (self.parts.failure(), self.core.applied_slot());
+        let reads = &mut self.parts.clients.table_reads;
+        if let Some(reason) = failure {
+            reads.drain(..).for_each(|read| read.fail(Failure::Rejected(reason.clone())));
+        } else if let Some(state) = self.parts.application.state() {
+            reads.drain(..).for_each(|read| read.answer(&state.sessions, slot));
         }
     }
 

@@ -2,6 +2,7 @@
 
 use crate::client::deadlines::{Deadlines, TimedReply};
 use crate::client::outcome::{Failure, Reason};
+use crate::client::sessions::TableRead;
 use crate::events::store::Condition;
 use crate::node::requests::activation::ActivationRequest;
 use crate::node::requests::command_limit::LimitRequest;
@@ -18,6 +19,8 @@ pub(crate) struct Clients {
     pub(crate) sessions: Sessions,
     pub(crate) reads: Reads,
     pub(crate) log_reads: LogReads,
+    /// These wait for the running task.
+    pub(crate) table_reads: Vec<TableRead>,
     pub(crate) copies: CopyWaiters,
     /// The membership change that a caller waits for.
     pub(crate) members: Option<MembersRequest>,
@@ -40,6 +43,7 @@ impl Clients {
         Self {
             sessions,
             reads: Reads::default(),
+            table_reads: Vec::new(),
             log_reads: LogReads::default(),
             copies: CopyWaiters::default(),
             members: None,

@@ -24,10 +24,12 @@ use crate::client::view::{Reader, View};
 use crate::node::requests::sessions::Expiry;
 use crate::state::guard::guard;
 use crate::state::replicated_state::Answers;
+use crate::state::scope::Effects;
 use crate::state::state_machine::AnyView;
 use bytes::Bytes;
 use quorate_consensus::{Nanos, ReadReady, Slot};
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// The maximum total size of the waiting reads. Further ones wait in the request queue.
 const QUERY_BYTES_MAX: usize = 64 << 20;
@@ -125,7 +127,13 @@ impl ReadTask {
                     let end = (self.began + SLICE).min(read.terms.deadline());
                     let is_whole = !read.queries.are_separate;
                     let mut may_continue = || is_whole || clock().is_none_or(|now| now < end);
-                    let answers = query(state, &read.queries.items, &mut may_continue);
+                    let mut run = || query(state, &read.queries.items, &mut may_continue);
+                    let answers = match &read.queries.reply {
+                        Reader::Port(reply) if let Some(principal) = reply.principal() => {
+                            Effects::query_as(Arc::clone(principal), run)
+                        }
+                        _ => run(),
+                    };
                     self.deliver(read, answers, slot);
                 }
                 Reader::Barrier(sender) => drop(sender.send(Ok(Bytes::new()))),

@@ -14,11 +14,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate::client_protocol::{
     Calls, ClientMessage, Disconnect, ReplicaMessage, TICK, take_client_message,
 };
-use quorate_consensus::NodeId;
 use quorate_consensus::batch::{CONTROL_SESSION, SessionCommand, take_group, take_item};
+use quorate_consensus::{Nanos, NodeId};
 use quorate_replica::{Handle, PortClient, PortRequests, Reason, RemoteGroup};
 use std::collections::VecDeque;
-use std::io::Write;
+use std::io::{self, Write};
 use std::task::Waker;
 
 const IS_INDEX: &str = "an address is an index";
@@ -28,6 +28,8 @@ const IS_INDEX: &str = "an address is an index";
 struct Pipe {
     pieces: VecDeque<(u64, Bytes)>,
     arrived: BytesMut,
+    /// The time that a byte takes, on a slow link.
+    byte_time: u64,
 }
 
 impl Pipe {
@@ -39,6 +41,14 @@ impl Pipe {
         }
         self.arrived.len() > before
     }
+}
+
+/// A handshake in progress.
+pub(super) struct Dial {
+    node: usize,
+    is_side: bool,
+    /// When it fails, if the replica is still paused.
+    deadline: Nanos,
 }
 
 pub(super) struct Connection {
@@ -65,7 +75,7 @@ impl Connection {
 impl World {
     /// The process at `node` and its handle, unless it is down, paused, or a copy that clients do
     /// not know of.
-    fn listener(&self, node: usize) -> Option<(u64, Handle)> {
+    pub(super) fn listener(&self, node: usize) -> Option<(u64, Handle)> {
         let replica = &self.replicas[node];
         let process = replica.process.as_ref().filter(|_| !replica.paused && !replica.is_copy)?;
         Some((process.epoch, process.handle.clone()))
@@ -84,8 +94,43 @@ impl World {
         shape: &SessionsShape,
     ) {
         let now = self.client_clock();
-        let Some(connection) = &mut remote.connection else { return self.connect(remote) };
+        self.serve_main_connection(index, remote, shape);
+        for mut side in std::mem::take(&mut remote.sides) {
+            let (address, mut out) = (side.node.to_string(), BytesMut::new());
+            side.replies.advance(self.now);
+            let stays = remote.state.on_side_input(&address, &mut side.replies.arrived, now)
+                && remote.state.poll_side_transmit(&address, &mut out, now);
+            let breaks = !out.is_empty() && remote.random.chance(shape.break_chance);
+            self.write(index, &mut side.requests, out.freeze(), shape, &mut remote.random);
+            if stays && !breaks && !self.has_ended(&side) {
+                remote.sides.push(side);
+            } else {
+                remote.state.on_side_closed(&address, now);
+                remote.abandoned.push(side);
+            }
+        }
 
+        let deadline = now + remote.state.connect_timeout();
+        let dial = |address: String, is_side| Dial {
+            node: address.parse().expect(IS_INDEX),
+            is_side,
+            deadline,
+        };
+        remote
+            .dials
+            .extend(std::iter::from_fn(|| remote.state.poll_side()).map(|it| dial(it, true)));
+        remote.dials.extend(remote.state.poll_dial(now).map(|address| dial(address, false)));
+        let has_ended = |dial: &Dial| !self.replicas[dial.node].paused || now >= dial.deadline;
+        if let Some(position) = remote.dials.iter().position(has_ended) {
+            let dial = remote.dials.remove(position);
+            self.end_handshake(remote, &dial);
+            self.queue.schedule(self.now + 100_000, WorldEvent::Remote { index, is_tick: false });
+        }
+    }
+
+    fn serve_main_connection(&mut self, index: usize, remote: &mut Remote, shape: &SessionsShape) {
+        let now = self.client_clock();
+        let Some(connection) = &mut remote.connection else { return };
         let mut disconnect = None;
         if connection.replies.advance(self.now) {
             disconnect = remote.state.on_input(&mut connection.replies.arrived, now);
@@ -98,31 +143,19 @@ impl World {
                 disconnect = Some(Disconnect::Next(Reason::Remote("reset".into())));
             }
         }
-        if disconnect.is_none()
-            && let Some(address) = remote.state.poll_scout(now)
-            && let Some(welcome) = self.welcome(address.parse().expect(IS_INDEX))
-        {
-            self.coverage.inject(Scenario::SilentLeader);
-            disconnect = remote.state.on_scouted(&address, &welcome);
-            if disconnect.is_some() {
-                self.coverage.observe(Scenario::SilentLeader);
-            }
-        }
-        if let Some(Disconnect::Next(_)) = disconnect {
-            remote.holder.let_down_at = Some(self.now);
-        }
         if self.has_ended(connection) {
             disconnect = Some(Disconnect::Next(Reason::Remote("closed".into())));
         }
-        let is_waiting = disconnect.is_none()
-            && (!connection.calls.is_empty() || self.replicas[connection.node].paused);
-        let since = remote.holder.waits_since.or(Some(self.now));
-        remote.holder.waits_since = since.filter(|_| is_waiting);
 
         let Some(disconnect) = disconnect else { return };
         self.log(|| format!("remote client {index} disconnects: {disconnect:?}"));
         remote.state.on_disconnect(disconnect, now);
-        remote.abandoned.extend(remote.connection.take());
+        self.leave_connection(remote);
+    }
+
+    fn leave_connection(&mut self, remote: &mut Remote) {
+        let Some(connection) = remote.connection.take() else { return };
+        remote.abandoned.push(connection);
         for request in &mut remote.in_flight {
             request.is_retried = true;
             self.coverage.inject(Scenario::RetriedCommand);
@@ -144,34 +177,46 @@ impl World {
         Some(welcome)
     }
 
-    fn connect(&mut self, remote: &mut Remote) {
-        let node = remote.state.address().parse().expect(IS_INDEX);
-        let welcome = self.welcome(node);
-        match remote.state.on_greeting(welcome.as_ref().ok_or("no greeting"), self.client_clock()) {
-            Ok(()) => {
-                let (epoch, handle) = self.listener(node).expect("it has sent a welcome");
-                remote.knows_all = true;
-                let [requests, replies] = Default::default();
-                remote.connection = Some(Connection {
-                    node,
-                    epoch,
-                    requests,
-                    replies,
-                    calls: Calls::new(&handle, remote.principal.clone()),
-                    partial: BytesMut::new(),
-                    ticked_at: self.now,
-                    intruder: PortClient::new(Waker::noop().clone()),
-                });
+    fn end_handshake(&mut self, remote: &mut Remote, &Dial { node, is_side, .. }: &Dial) {
+        let (address, welcome, now) = (node.to_string(), self.welcome(node), self.client_clock());
+        let is_used = if is_side {
+            welcome.is_some_and(|welcome| remote.state.on_side_greeting(&address, &welcome, now))
+        } else {
+            let silence = io::ErrorKind::TimedOut.into();
+            remote.state.on_greeting(&address, welcome.as_ref().ok_or(&silence), now)
+        };
+        let Some((epoch, handle)) = self.listener(node).filter(|_| is_used) else {
+            if is_side {
+                remote.state.on_side_closed(&address, now);
             }
-            Err(pause) => {
-                let waited =
-                    if self.replicas[node].paused { remote.state.connect_timeout().0 } else { 0 };
-                if self.replicas[node].process.is_some() {
-                    remote.holder.let_down_at = Some(self.now + waited);
-                }
-                remote.idle_until = remote.idle_until.max(self.now + waited + pause.0);
+            return;
+        };
+
+        self.log(|| format!("a remote client connects to {node}, on the side: {is_side}"));
+        let connection = Connection {
+            node,
+            epoch,
+            requests: Pipe { byte_time: remote.holder.byte_time, ..Pipe::default() },
+            replies: Pipe::default(),
+            calls: Calls::new(&handle, remote.principal.clone()),
+            partial: BytesMut::new(),
+            ticked_at: self.now,
+            intruder: PortClient::new(Waker::noop().clone(), None),
+        };
+        let is_left_waiting =
+            remote.connection.as_ref().is_some_and(|it| self.replicas[it.node].paused);
+        if is_side {
+            if is_left_waiting {
+                self.coverage.inject(Scenario::SilentLeader);
             }
+            return remote.sides.push(connection);
         }
+        if is_left_waiting {
+            self.coverage.inject_and_observe(Scenario::SilentLeader);
+        }
+        self.leave_connection(remote);
+        remote.dials.retain(|dial| dial.is_side);
+        (remote.connection, remote.knows_all) = (Some(connection), true);
     }
 
     /// Writes `bytes` in two pieces, each with a delay of its own.
@@ -183,13 +228,17 @@ impl World {
         shape: &SessionsShape,
         random: &mut Random,
     ) {
+        if bytes.is_empty() {
+            return;
+        }
         let first =
             bytes.split_to(random.below(4 * bytes.len() as u64).min(bytes.len() as u64) as usize);
         for piece in [first, bytes].into_iter().filter(|piece| !piece.is_empty()) {
             let is_stalled = random.chance(shape.stall_chance);
             let mean = if is_stalled { 2 * shape.response_timeout } else { shape.latency_mean };
             let earliest = pipe.pieces.back().map_or(0, |(at, _)| *at);
-            let at = earliest.max(self.now + 1 + random.exponential(mean));
+            let at = earliest.max(self.now + 1 + random.exponential(mean))
+                + pipe.byte_time * piece.len() as u64;
             pipe.pieces.push_back((at, piece));
             self.queue.schedule(at, WorldEvent::Remote { index, is_tick: false });
         }
@@ -212,8 +261,9 @@ impl World {
             }
         }
 
-        let Some(mut connection) = remote.connection.take() else { return };
-        if let Some(handle) = self.read_requests(&mut connection, remote, shape) {
+        let (mut main, mut sides) = (remote.connection.take(), std::mem::take(&mut remote.sides));
+        for connection in main.iter_mut().chain(&mut sides) {
+            let Some(handle) = self.read_requests(connection, remote, shape) else { continue };
             let out = take_output(&mut connection.calls);
             if !out.is_empty() {
                 let clock_ms = self.client_clock().0 / MS;
@@ -221,7 +271,7 @@ impl World {
                 self.write(index, &mut connection.replies, out, shape, &mut remote.random);
             }
         }
-        remote.connection = Some(connection);
+        (remote.connection, remote.sides) = (main, sides);
     }
 
     /// Submits the requests that have arrived. Returns the handle of the replica, if it is reading.

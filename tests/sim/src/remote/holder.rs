@@ -4,6 +4,7 @@
 //! The [journal](crate::journal) checks what the state machines see. This checks what the client is
 //! told, and that a [steady](Remote::is_steady) client keeps its session.
 
+use super::witness::Witness;
 use super::{Asked, Remote, poll};
 use crate::coverage::Scenario;
 use crate::random::percent;
@@ -13,7 +14,7 @@ use crate::world::World;
 use quorate::Session;
 use quorate::session::{Ended, Opening, SessionInfo};
 use quorate_consensus::PROTOCOL_SESSIONS;
-use quorate_replica::{Failure, Pending, Reason};
+use quorate_replica::{Consistency, Failure, Pending, Reason};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -22,6 +23,9 @@ const STEADY_NAME: &str = "steady";
 /// The most commands that a client sends through sessions in a run, and has in flight.
 const COMMANDS_MAX: usize = 120;
 const IN_FLIGHT_MAX: usize = 12;
+/// On a slow link, a burst takes longer than any time to live.
+const SLOW_BYTE_TIME: u64 = 20_000;
+const BURST_BYTES: usize = 60_000;
 /// A timeout that outlasts every fault.
 const PATIENT: u64 = 10_000 * MS;
 
@@ -30,10 +34,13 @@ pub(super) struct Holder {
     phase: Phase,
     next_at: u64,
     commands: usize,
-    /// Since when its replica has owed it an answer.
-    pub(super) waits_since: Option<u64>,
-    /// The last time that a running replica failed it, which is a reason to lose a session.
-    pub(super) let_down_at: Option<u64>,
+    witness: Witness,
+    /// The time that a byte takes on its link.
+    pub(super) byte_time: u64,
+    /// The steady client's stale reads.
+    reads: Vec<Pending>,
+    /// The sessions of its dead processes, until their last renewals have arrived.
+    deserted: Vec<SessionInfo>,
 }
 
 #[derive(Default)]
@@ -74,11 +81,13 @@ impl World {
         if is_due {
             remote.holder.next_at = self.now + remote.random.exponential(shape.think_mean);
         }
-        // A slow reply counts as an outage even while opening, because the client cannot renew
-        // until the session is open.
-        let patience = shape.ttl_ms * MS / 8;
-        if remote.holder.waits_since.is_some_and(|since| self.now - since > patience) {
-            remote.holder.let_down_at = Some(self.now);
+        if remote.is_steady && !self.clients.is_stopped {
+            self.watch_replicas(&mut remote.holder.witness, shape.ttl_ms * MS);
+            self.send_reads(remote);
+        }
+        if remote.abandoned.is_empty() {
+            let journal = &mut self.ledger.lock().journal;
+            remote.holder.deserted.drain(..).for_each(|info| journal.on_deserted(&info));
         }
 
         let mut dies = false;
@@ -113,6 +122,7 @@ impl World {
                 } else {
                     // Otherwise the session is dropped, which closes it in the background.
                     dies = remote.random.percent(70);
+                    remote.holder.deserted.push(held.info);
                     Phase::Idle
                 }
             }
@@ -131,6 +141,18 @@ impl World {
             self.coverage.inject(Scenario::ClientDies);
         }
         dies
+    }
+
+    /// Keeps the steady client's connection busy with reads that any replica answers.
+    fn send_reads(&self, remote: &mut Remote) {
+        let Holder { reads, byte_time, .. } = &mut remote.holder;
+        reads.retain_mut(|read| poll(read).is_pending());
+        *byte_time = if self.seed.is_multiple_of(2) { SLOW_BYTE_TIME } else { 0 };
+        let count = if remote.random.percent(1) { BURST_BYTES / 1_000 } else { 1 };
+        if reads.is_empty() && (count > 1 || remote.random.percent(20)) {
+            let query = vec![0; if count > 1 { 1_000 } else { 1 }];
+            reads.extend((0..count).map(|_| remote.client.query(&query, Consistency::Stale)));
+        }
     }
 
     fn on_opened(
@@ -195,17 +217,17 @@ impl World {
     }
 
     fn check_not_expired(&mut self, remote: &Remote, held: &mut Held, shape: &NamedShape) {
-        let (holder, ttl) = (&remote.holder, shape.ttl_ms * MS);
-
-        if !remote.is_steady || held.is_over {
+        let end = self.ledger.lock().journal.ends.get(&held.info.id()).copied();
+        if end != Some(Ended::Expired) || std::mem::replace(&mut held.is_over, true) {
             return;
         }
-        let Some(why) = self.ledger.lock().journal.ends.get(&held.info.id()).copied() else {
-            return;
-        };
-        held.is_over = true;
-        if why == Ended::Expired && holder.let_down_at.is_none_or(|at| self.now - at > 2 * ttl) {
-            self.fail(format!("S21: {:?} expires, although its client is served", held.info));
+        if held.session.certain_until_nanos() > self.client_clock() {
+            self.fail(format!("S21: {:?} expires while its client is certain of it", held.info));
+        }
+        let is_excused = |at: u64| self.now - at <= 2 * shape.ttl_ms * MS;
+        let is_watched = remote.is_steady && !self.clients.is_stopped;
+        if is_watched && !remote.holder.witness.outage_at.is_some_and(is_excused) {
+            self.fail(format!("S21: {:?} expires, although a replica serves", held.info));
         }
     }
 

@@ -13,6 +13,7 @@
 use super::expiry::Moment;
 use crate::client::absences::Absences;
 use quorate_consensus::{Nanos, Slot};
+use std::ops::Range;
 
 /// A longer time between two checks is an absence. It is the longest default election timeout.
 const PAUSE_MIN: Nanos = Nanos::from_millis(400);
@@ -71,6 +72,8 @@ pub(crate) struct Attendance {
     is_transferring: bool,
     /// Whether the replica was quiescent at the last check, and so may have slept since.
     may_sleep: bool,
+    /// In this period, a step-down cannot have followed an absence of [`STALL_MIN`].
+    present: Range<Nanos>,
     evidence: Evidence,
     hold: Option<Hold>,
     stall: Option<Stall>,
@@ -119,6 +122,10 @@ impl Attendance {
         election_timeout: Nanos,
         now: Nanos,
     ) {
+        if gap >= STALL_MIN || is_quiescent || election_timeout >= STALL_MIN {
+            self.present.start = now + STALL_MIN;
+        }
+        self.present.end = if is_quiescent { now } else { now + STALL_MIN };
         if !std::mem::replace(&mut self.may_sleep, is_quiescent) && gap >= PAUSE_MIN {
             tracing::debug!(ms = gap.0 / 1_000_000, "this replica's event loop was paused");
             // A paused leader proposes nothing, so any later batch is from its successor.
@@ -157,9 +164,9 @@ impl Attendance {
     }
 
     /// A leader can be replaced during a pause or a cut that is too short to notice, or while it is
-    /// quiescent.
+    /// quiescent. With short timers, it also steps down without having been away for long.
     pub(crate) fn on_stepped_down(&mut self, now: Nanos) {
-        if !std::mem::take(&mut self.is_transferring) {
+        if !std::mem::take(&mut self.is_transferring) && !self.present.contains(&now) {
             self.on_return(now);
         }
     }
@@ -252,6 +259,21 @@ mod tests {
     fn check(attendance: &mut Attendance, ms: u64, applied: u64) -> bool {
         attendance.update(MS(ms), Slot(applied), || Slot(9));
         attendance.is_holding()
+    }
+
+    // Rule S18.
+    #[test]
+    fn step_down_is_an_absence_only_after_100_ms() {
+        // The election timeout, the gap before the last check and since it, and the verdict.
+        for (timeout, gap, since, is_absence) in
+            [(3, 10, 5, false), (400, 10, 5, true), (3, 150, 5, true), (3, 10, 150, true)]
+        {
+            let mut attendance = Attendance::default();
+            attendance.on_route(true, MS(0));
+            attendance.on_check(MS(gap), false, MS(timeout), MS(1_000));
+            attendance.on_stepped_down(MS(1_000 + since));
+            assert_eq!(attendance.is_holding(), is_absence, "{timeout} {gap} {since}");
+        }
     }
 
     #[test]

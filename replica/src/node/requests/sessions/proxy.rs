@@ -7,10 +7,11 @@
 
 use super::expiry::Expiry;
 use super::window::{command_window, window_bytes};
-use crate::client::group::{GroupKind, RemoteGroup};
+use crate::client::group::{GroupKind, RemoteGroup, renewed};
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::port_client::PortReply;
 use crate::client::request::Terms;
+use crate::client::sessions::list_closed;
 use bytes::Bytes;
 use quorate_consensus::batch::GroupHeader;
 use quorate_consensus::flow::FlowWindow;
@@ -58,6 +59,8 @@ pub(crate) struct SessionProxy {
     usage: Usage,
     window: FlowWindow,
     arrivals: u64,
+    /// The arrival and the count of the commands that were answered since the last measurement.
+    answered: Vec<(Nanos, u32)>,
     /// The slot whose outcomes are being delivered.
     pub(super) slot: Slot,
 }
@@ -92,16 +95,34 @@ fn closed(session: u64, table: &SessionTable) -> GroupOutcome {
     table.ended(session).map_or(GroupOutcome::NoSession, GroupOutcome::Ended)
 }
 
+fn outcome_of_control(group: &RemoteGroup, table: &SessionTable) -> Result<GroupOutcome, Failure> {
+    let (session, too_old) = (group.session, Err(Failure::Rejected(Reason::ProtocolTooOld)));
+    let others = || renewed(group.items()).flatten().filter(|other| *other != session);
+    match (group.kind, table.info(session), table.next_sequence(session)) {
+        (GroupKind::Renewal, ..) if others().next().is_some() => {
+            Ok(GroupOutcome::Applied(list_closed(others(), table)))
+        }
+        (GroupKind::EndSession, ..) if !table.obeys_operators() => too_old,
+        (_, Some(info), _) => Ok(GroupOutcome::Applied(info.id().to_le_bytes().to_vec().into())),
+        (_, None, Some(_)) => Ok(GroupOutcome::Applied(Bytes::new())),
+        (GroupKind::OpenNamed, None, None) if !table.is_extended() => too_old,
+        (_, None, None) => Ok(closed(session, table)),
+    }
+}
+
 impl SessionProxy {
     pub(crate) fn new(request_timeout: Nanos) -> Self {
-        let (sessions, due, usage) = Default::default();
+        let (sessions, due, usage, answered) = Default::default();
         let window = command_window(request_timeout);
-        Self { sessions, due, usage, window, arrivals: 0, slot: Slot::ZERO }
+        Self { sessions, due, usage, window, arrivals: 0, answered, slot: Slot::ZERO }
     }
 
-    /// Adjusts the window based on the groups that were applied since the last call.
-    pub(crate) fn measure(&mut self, now: Nanos) {
+    /// Adjusts the window based on the groups that were applied since the last call, and passes
+    /// their latencies in microseconds to `record`.
+    #[inline]
+    pub(crate) fn measure(&mut self, now: Nanos, mut record: impl FnMut(u64, u64)) {
         if self.usage.completed > 0 {
+            self.answered.drain(..).for_each(|(at, n)| record(now.since(at).0 / 1_000, n.into()));
             self.window.on_completed(std::mem::take(&mut self.usage.completed), now);
         }
     }
@@ -247,6 +268,7 @@ impl SessionProxy {
         {
             let first = pending.group.first;
             let count = (end.min(pending.group.end()) - first) as u32;
+            self.answered.push((pending.terms.arrived_at, count));
             let reply = self.usage.release(pending, true);
             match table.outcomes(session, first, count) {
                 Some(replies) => reply.send_replies(self.slot, replies),
@@ -272,16 +294,7 @@ impl SessionProxy {
     /// from which the client can tell whether to send that command again.
     pub(crate) fn on_session_command(&mut self, session: u64, table: &SessionTable) {
         self.complete_where(session, |PendingGroup { group, .. }| {
-            (group.first == 0).then(|| match (table.info(session), table.next_sequence(session)) {
-                (Some(info), _) => {
-                    Ok(GroupOutcome::Applied(info.id().to_le_bytes().to_vec().into()))
-                }
-                (None, Some(_)) => Ok(GroupOutcome::Applied(Bytes::new())),
-                (None, None) if group.opens_named() && !table.is_extended() => {
-                    Err(Failure::Rejected(Reason::ProtocolTooOld))
-                }
-                (None, None) => Ok(closed(session, table)),
-            })
+            (group.first == 0).then(|| outcome_of_control(group, table))
         });
     }
 
@@ -386,7 +399,7 @@ mod tests {
     }
 
     fn channel() -> (PortReply, Receiver) {
-        let client = PortClient::new(Waker::noop().clone());
+        let client = PortClient::new(Waker::noop().clone(), None);
         (client.reply(1, false), Receiver(client))
     }
 
