@@ -1,6 +1,6 @@
 //! Tests `quorate setup --service`, with replicas that embed the library in this process.
 
-use crate::process::{Directory, PATIENCE, Ports, QUORATE};
+use crate::process::{Directory, PATIENCE, Ports, QUORATE, wait};
 use crate::process_tls::text;
 use quorate::{Builder, BytesMut, CheckpointView, Client, ClientOptions, Context, StateMachine};
 use std::path::PathBuf;
@@ -103,6 +103,30 @@ fn restore_names_the_application() {
     fs::write(site.root.path().join("dump.rdb"), b"REDIS0009\xff\0\0\0\0\0\0\0\0").unwrap();
     let printed = restore("dump.rdb", "ledger").unwrap_err();
     assert!(printed.contains("dump.rdb was not restored: it contains Redis data"), "{printed}");
+}
+
+#[test]
+fn status_shows_a_restored_backup() {
+    let site = Site::new();
+    site.generate();
+    let start = |node| Builder::from_file(site.config(node)).unwrap().start(Echo).unwrap();
+    let replicas = [1, 2, 3].map(start);
+    site.run("init").unwrap();
+    site.run("backup echo.backup").unwrap();
+    drop(replicas);
+    for node in [1, 2, 3] {
+        fs::remove_dir_all(site.config(node).with_file_name("log")).unwrap();
+    }
+    site.run(&format!("restore echo.backup --config {}", site.config(1).display())).unwrap();
+
+    let _replicas = [1, 2, 3].map(start);
+    let lines = ["Replica 1 holds a restored backup", "Replica 2 holds no restored backup"];
+    wait("the backup in the status", PATIENCE, || {
+        let printed = site.run("status").unwrap_err();
+        lines.iter().all(|line| printed.contains(line)).then_some(())
+    });
+    site.run("init").unwrap();
+    assert!(!site.run("status").unwrap_or_else(|it| it).contains("restored backup"));
 }
 
 #[test]

@@ -241,6 +241,7 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
     for transfer in snapshots::describe(polls) {
         let _ = writeln!(out, "{transfer}");
     }
+    out.push_str(&backups(polls));
     // Show this even if there are problems, because people look for it right after a mistake.
     out.push_str(&history(polls).unwrap_or_default());
 
@@ -253,6 +254,23 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
         // `quorate top` does not request verdicts, because their probe writes would show up in its
         // rates.
         out.push_str("No replica reports a problem.\n");
+    }
+    out
+}
+
+/// Which replicas hold a restored backup. Before `quorate init`, this also names those that don't,
+/// because a restore into the wrong directory would otherwise end in an empty cluster.
+fn backups(polls: &[Poll]) -> String {
+    let replicas = || polls.iter().filter_map(Poll::reachable);
+    let is_before_init = replicas().all(|status| status.cluster.is_none());
+    let mut out = String::new();
+    for status in replicas() {
+        let backup = match status.backup_slot {
+            Some(slot) => format!("a restored backup that ends at slot {slot}"),
+            None if is_before_init && has_no_cluster(status) => "no restored backup".into(),
+            None => continue,
+        };
+        let _ = writeln!(out, "Replica {} holds {backup}.", status.node);
     }
     out
 }

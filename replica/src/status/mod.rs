@@ -40,6 +40,10 @@ pub struct Status {
     /// The cluster from which this one was recovered after a permanent quorum loss.
     #[serde(with = "json::optional_hex")]
     pub recovered_from: Option<u64>,
+    /// The last slot of the backup that was restored into this replica's directory. This is only
+    /// set until the replica joins a cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_slot: Option<Slot>,
     /// The active protocol version, or 0 until the replica has joined a cluster.
     pub protocol: u16,
     /// Newest protocol version that this replica supports.

@@ -150,6 +150,7 @@ pub(crate) fn initial_status(
         process: std::process::id(),
         cluster: None,
         recovered_from: None,
+        backup_slot: None,
         protocol: 0,
         supported_protocol: options.protocol,
         application_version: 0,
@@ -277,6 +278,9 @@ impl Node {
         let log_first = self.core().map_or(Slot::ZERO, |core| core.log_first());
         status.checkpoints =
             self.parts.checkpoints.status(log_first, self.parts.log.get(), self.parts.env.now());
+        if let Phase::Bootstrapping(bootstrap) = &self.phase {
+            status.backup_slot = bootstrap.own_origin().map(|origin| origin.slot);
+        }
         if let Phase::Running { core, record } = &self.phase {
             status.cluster = Some(record.cluster);
             status.recovered_from = record.lost_cluster();
