@@ -1,6 +1,6 @@
 //! The HTTP endpoint for monitoring.
 //!
-//! | path | reply |
+//! | path | reply to GET, HEAD or OPTIONS |
 //! | --- | --- |
 //! | `/` | the [status page](super::page) |
 //! | `/metrics` | the metrics of the replica |
@@ -102,21 +102,18 @@ async fn receive(mut stream: Box<dyn Duplex>, site: Arc<Site>) {
     });
 }
 
-async fn answer(
-    mut stream: Box<dyn Duplex>,
-    method: &str,
-    path: &str,
-    site: &Site,
-) -> io::Result<()> {
-    let (content_type, (status, text)) = match (method, page::file(path)) {
-        ("GET" | "HEAD", Some(file)) => (file.content_type, ("200 OK", file.text.to_owned())),
-        ("GET" | "HEAD", None) => (PLAIN_TEXT, reply(path, site).await),
-        _ => (PLAIN_TEXT, ("405 Method Not Allowed", "use GET\n".to_owned())),
+async fn answer(mut stream: Box<dyn Duplex>, method: &str, path: &str, site: &Site) -> io::Result<()> {
+    // HAProxy's health checks use OPTIONS by default, so it needs the same status as GET.
+    let is_allowed = matches!(method, "GET" | "HEAD" | "OPTIONS");
+    let (content_type, (status, text)) = match page::file(path) {
+        _ if !is_allowed => (PLAIN_TEXT, ("405 Method Not Allowed", "use GET\n".to_owned())),
+        Some(file) => (file.content_type, (OK, file.text.to_owned())),
+        None => (PLAIN_TEXT, reply(path, site).await),
     };
 
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: {content_type}; charset=utf-8\r\n\
-         Content-Length: {}\r\nContent-Security-Policy: {}\r\n\
+         Content-Length: {}\r\nAllow: GET, HEAD, OPTIONS\r\nContent-Security-Policy: {}\r\n\
          X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\nConnection: close\r\n\r\n",
         text.len(),
         page::CONTENT_SECURITY_POLICY,

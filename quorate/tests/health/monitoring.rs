@@ -13,8 +13,12 @@ use std::net::TcpStream;
 
 /// The status code and the text at `path`.
 fn get(replica: &Replica, path: &str) -> (u16, String) {
+    request(replica, "GET", path)
+}
+
+fn request(replica: &Replica, method: &str, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(replica.monitoring_address().unwrap()).unwrap();
-    write!(stream, "GET {path} HTTP/1.1\r\n\r\n").unwrap();
+    write!(stream, "{method} {path} HTTP/1.1\r\n\r\n").unwrap();
     let reply = io::read_to_string(stream).unwrap();
     let (head, text) = reply.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().parse().unwrap(), text.into())
@@ -79,6 +83,17 @@ fn probes_and_metrics_follow_the_cluster() {
     wait("the metrics", || shows(&cluster.replica(1).metrics(), &down));
     assert_eq!(get(cluster.replica(1), "/ready").0, 503);
     assert_eq!(get(cluster.replica(1), "/healthz").0, 200, "a restart would not help");
+}
+
+/// HAProxy's `option httpchk /ready` sends OPTIONS.
+#[test]
+fn probes_answer_options() {
+    let mut cluster = Cluster::start();
+    let probe = |cluster: &Cluster, method| request(cluster.replica(1), method, "/ready").0;
+    wait("readiness", || (probe(&cluster, "OPTIONS") == 200).then_some(()));
+    assert_eq!(probe(&cluster, "POST"), 405);
+    cluster.replicas.truncate(1);
+    wait("the outage", || (probe(&cluster, "OPTIONS") == 503).then_some(()));
 }
 
 /// Nothing is wrong with the status of an idle cluster, until somebody tries to write.
