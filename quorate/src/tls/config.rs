@@ -19,6 +19,13 @@ const UNSUPPORTED_KEYS: [(&str, &[u8]); 6] = [
     ("RSA-PSS", b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a"),
 ];
 
+/// The object identifiers of P-256 and P-384, each with the start of an uncompressed public point
+/// in DER. The point is optional in a private key, but *ring* needs it.
+const CURVES: [(&[u8], &[u8]); 2] = [
+    (b"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07", b"\x03\x42\x00\x04"),
+    (b"\x06\x05\x2b\x81\x04\x00\x22", b"\x03\x62\x00\x04"),
+];
+
 /// Loads a certificate chain and its key, and checks that they belong together.
 pub(super) fn identity(certificate: &Pem, key: &Pem) -> Result<Arc<CertifiedKey>, TlsError> {
     let (chain, der) = (certificate.certificates()?, key.key()?);
@@ -43,6 +50,9 @@ pub(super) fn identity(certificate: &Pem, key: &Pem) -> Result<Arc<CertifiedKey>
 
 fn unsupported_key(key: &Pem, der: &PrivateKeyDer<'_>) -> TlsError {
     let mentions = |id: &[u8]| der.secret_der().windows(id.len()).any(|bytes| bytes == id);
+    if CURVES.iter().any(|(curve, point)| mentions(curve) && !mentions(point)) {
+        return TlsError::NoPublicPoint { file: key.file.clone() };
+    }
     let reason = match UNSUPPORTED_KEYS.iter().find(|(_, id)| mentions(id)) {
         Some((kind, _)) => format!("uses {kind}, which is not supported"),
         None => "has an unsupported size or type, or is damaged".to_owned(),

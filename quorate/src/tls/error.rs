@@ -33,6 +33,11 @@ pub enum TlsError {
     )]
     UnsupportedKey { file: PathBuf, reason: String },
     #[error(
+        "the private key in {file} lacks its uncompressed public point, as keys from Java's \
+         keytool do. Convert it with `openssl ec -in FILE -conv_form uncompressed -out NEW_FILE`"
+    )]
+    NoPublicPoint { file: PathBuf },
+    #[error(
         "cannot use the certificate {certificate} with the key {key}: they do not match. Use the \
          key that the certificate was created with"
     )]

@@ -121,6 +121,7 @@ fn errors_name_the_cause() {
         (with_key(String::new()), "no valid private key"),
         (with_key(ca.key().serialize_pem()), "they do not match"),
         (with_key(include_str!("p521.key").into()), "uses P-521"),
+        (with_key(include_str!("no_point.key").into()), "lacks its uncompressed public point"),
         (with_key(key.replace("PRIVATE", "ENCRYPTED PRIVATE")), "the key is encrypted"),
         (with_key(key.replacen("KEY-----\n", legacy_header, 1)), "the key is encrypted"),
         (issue(&ca, "127.0.0.1", now() - HOUR), "has expired"),
