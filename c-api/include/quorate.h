@@ -26,10 +26,11 @@
 // thread that calls quorate_start() or quorate_connect(). A relative path is resolved when you pass
 // it, so you may call chdir() later.
 //
-// After fork(), the child must not use the library. quorate_stop() releases the replica's port,
-// connections and directory even while a child is running. If the process is killed instead, the
-// child keeps them until it exits or calls exec(), so a long-lived child should close the
-// descriptors that it has inherited.
+// After fork(), the child must not use the library, except that stopping or freeing an inherited
+// replica, client, queue or feed does nothing there. In the parent, quorate_stop() releases the
+// replica's port, connections and directory even while a child is running. If the parent is killed
+// instead, the child keeps them until it exits or calls exec(), so a long-lived child should close
+// the descriptors that it has inherited.
 
 #ifndef QUORATE_H
 #define QUORATE_H

@@ -2,7 +2,7 @@
 
 use crate::arguments::{output, required};
 use crate::client_options::ClientOptions;
-use crate::error::{Code, Error, entry, free};
+use crate::error::{Code, Error, entry, free, unless_inherited};
 use crate::queue::Queue;
 use crate::replica::Replica;
 use crate::requests::{submit_to_any, with_value};
@@ -15,6 +15,8 @@ use std::mem::MaybeUninit;
 /// requests of the same client are sent in batches, so create one per process and cluster.
 pub struct Client {
     pub(crate) inner: quorate::Client,
+    /// The ID of the process that has created it.
+    process: u32,
 }
 
 impl From<ConnectError> for Error {
@@ -35,7 +37,7 @@ pub extern "C" fn quorate_connect(
     entry(|| {
         let client = output(client, "client")?;
         let inner = quorate::Client::with_options(required(options, "options")?.resolve()?)?;
-        *client = Some(Box::new(Client { inner }));
+        *client = Some(Box::new(Client { inner, process: std::process::id() }));
         Ok(())
     })
 }
@@ -51,7 +53,7 @@ pub extern "C" fn quorate_connect_local(
     entry(|| {
         let client = output(client, "client")?;
         let inner = quorate::Client::local(&required(replica, "replica")?.running.handle())?;
-        *client = Some(Box::new(Client { inner }));
+        *client = Some(Box::new(Client { inner, process: std::process::id() }));
         Ok(())
     })
 }
@@ -78,5 +80,5 @@ pub extern "C" fn quorate_client_close(queue: Option<&Queue>, user_data: u64) ->
 /// loses no command.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_client_free(client: Option<Box<Client>>) {
-    free(client);
+    free(client.and_then(|client| unless_inherited(client, |it| it.process)));
 }

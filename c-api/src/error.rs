@@ -227,6 +227,16 @@ pub(crate) fn free<T>(value: T) {
     let _ = catch_unwind(AssertUnwindSafe(|| drop(value)));
 }
 
+/// Returns `handle`, or leaks it if this process has inherited it through fork(). A child lacks the
+/// threads that a destructor would wait for, and shares its sockets and files with the parent.
+pub(crate) fn unless_inherited<T>(handle: Box<T>, creator: fn(&T) -> u32) -> Option<Box<T>> {
+    if creator(&handle) != std::process::id() {
+        Box::leak(handle);
+        return None;
+    }
+    Some(handle)
+}
+
 pub(crate) fn reject_in_callback() -> Result<()> {
     if RUNNING.get().is_some() {
         return Err(Error::invalid(

@@ -1,7 +1,7 @@
 //! Subscriptions to a state machine's events.
 
 use crate::arguments::{output, poll_buffer, required, string};
-use crate::error::{Code, Error, Result, entry, free, reject_in_callback};
+use crate::error::{Code, Error, Result, entry, free, reject_in_callback, unless_inherited};
 use crate::position::Position;
 use crate::queue::Queue;
 use crate::signal::Signal;
@@ -26,6 +26,8 @@ pub struct Feed {
     /// What the last poll's events point to.
     lent_payloads: Vec<Bytes>,
     resume: Option<quorate::Position>,
+    /// The ID of the process that has created it.
+    process: u32,
 }
 
 /// An event from quorate_emit().
@@ -105,7 +107,9 @@ pub unsafe extern "C" fn quorate_subscribe(
         let signal = Arc::<Signal>::default();
         signal.raise(None);
         let (waker, spare, lent_payloads) = (signal.waker(0), Vec::new(), Vec::new());
-        *feed = Some(Box::new(Feed { inner, signal, waker, spare, lent_payloads, resume: None }));
+        let (resume, process) = (None, std::process::id());
+        *feed =
+            Some(Box::new(Feed { inner, signal, waker, spare, lent_payloads, resume, process }));
         Ok(())
     })
 }
@@ -181,5 +185,6 @@ pub extern "C" fn quorate_feed_resume_position(
 /// Ends the subscription, frees the feed and closes its descriptor.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_feed_free(feed: Option<Box<Feed>>) {
+    let feed = feed.and_then(|feed| unless_inherited(feed, |it| it.process));
     free(feed.inspect(|feed| feed.signal.close()));
 }

@@ -6,7 +6,7 @@
 use crate::arguments::{output, poll_buffer, required};
 use crate::client::Client;
 use crate::endpoint::{Endpoint, Local};
-use crate::error::{Code, Error, Result, entry, free, reject_in_callback};
+use crate::error::{Code, Error, Result, entry, free, reject_in_callback, unless_inherited};
 use crate::replica::Replica;
 use crate::signal::Signal;
 use parking_lot::Mutex;
@@ -90,6 +90,8 @@ pub struct Queue {
     signal: Arc<Signal>,
     /// The endpoint with its default timeout.
     pub(crate) default_endpoint: Endpoint,
+    /// The ID of the process that has created it.
+    process: u32,
 }
 
 struct Requests {
@@ -271,7 +273,8 @@ impl Queue {
             finished: Finished::default(),
         };
         let requests = Mutex::new(requests);
-        Box::new(Self { requests, signal: Arc::default(), default_endpoint: endpoint })
+        let process = std::process::id();
+        Box::new(Self { requests, signal: Arc::default(), default_endpoint: endpoint, process })
     }
 
     /// Starts a request with `start`, unless the queue is full.
@@ -423,5 +426,6 @@ pub unsafe extern "C" fn quorate_poll(
 /// Frees the queue and closes its descriptor. Its outstanding requests may still take effect.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_queue_free(queue: Option<Box<Queue>>) {
+    let queue = queue.and_then(|queue| unless_inherited(queue, |it| it.process));
     free(queue.inspect(|queue| queue.signal.close()));
 }

@@ -1,7 +1,7 @@
 //! Starting, inspecting and stopping a replica.
 
 use crate::arguments::{c_string, output, required, string};
-use crate::error::{Code, Error, entry, free, reject_in_callback};
+use crate::error::{Code, Error, entry, free, reject_in_callback, unless_inherited};
 use crate::machine::{self, Machine};
 use crate::options::Options;
 use quorate::Handle;
@@ -15,6 +15,8 @@ use std::sync::mpsc;
 pub struct Replica {
     pub(crate) running: quorate::Replica,
     pub(crate) cpus: CpuMask,
+    /// The ID of the process that has created it.
+    process: u32,
     /// Dropped after the replica has stopped.
     _last_callback: LastCallback,
 }
@@ -45,7 +47,8 @@ pub unsafe extern "C" fn quorate_start(
         let _last_callback = LastCallback(released);
         // SAFETY: the caller passes a table as the header describes it, or NULL.
         let running = unsafe { machine::start(builder, machine, in_use) }?;
-        *replica = Some(Box::new(Replica { running, cpus: CpuMask::current(), _last_callback }));
+        let (cpus, process) = (CpuMask::current(), std::process::id());
+        *replica = Some(Box::new(Replica { running, cpus, process, _last_callback }));
         Ok(())
     })
 }
@@ -59,7 +62,8 @@ pub unsafe extern "C" fn quorate_stop(replica: *mut Replica) -> Code {
         if !replica.is_null() {
             reject_in_callback()?;
             // SAFETY: the pointer comes from `quorate_start`, and the caller gives it up.
-            drop(unsafe { Box::from_raw(replica) });
+            let replica = unsafe { Box::from_raw(replica) };
+            drop(unless_inherited(replica, |it| it.process));
         }
         Ok(())
     })

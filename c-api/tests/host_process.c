@@ -96,6 +96,23 @@ static void backup_path_survives_chdir(void) {
     REQUIRE(chdir(home) == 0 && access("relative.backup", F_OK) == 0);
 }
 
+// A C++ program with static handles does this when its child calls exit().
+static void forked_child_frees_nothing(void) {
+    quorate_client *client;
+    OK(quorate_connect_local(replica, &client));
+    pid_t child = fork();
+    if (child == 0) {
+        alarm(20);
+        quorate_client_free(client);
+        quorate_queue_free(queue);
+        _exit(quorate_stop(replica));
+    }
+    int status;
+    REQUIRE(waitpid(child, &status, 0) == child && status == 0);
+    OK(await(queue, quorate_propose(queue, NULL, 0, 0)).code);
+    quorate_client_free(client);
+}
+
 static void restart_despite_forked_child(void) {
     pid_t child = fork();
     if (child == 0) {
@@ -121,6 +138,7 @@ int main(void) {
     REQUIRE(sched_getaffinity(0, sizeof allowed, &allowed) == 0);
     threads_avoid_pinned_main();
     backup_path_survives_chdir();
+    forked_child_frees_nothing();
     restart_despite_forked_child();
     libm_is_not_replaced();
 }
