@@ -31,6 +31,13 @@ pub(super) fn explain<T: DeserializeOwned>(error: &toml::de::Error) -> String {
 
 /// The message of a syntax error in `text`, with advice for the common mistakes.
 pub(super) fn explain_syntax(error: &toml::de::Error, text: &str) -> String {
+    if let Some((letter, name)) = error.span().and_then(|span| look_alike(text, span.start)) {
+        let code = u32::from(letter);
+        return format!(
+            "{error}this line has {name} (U+{code:04X}), as text from a web page or a word \
+             processor often does. Type the line again"
+        );
+    }
     let found = error.span().and_then(|span| text.get(span));
     let advice = if error.message().starts_with("duplicate key") && found == Some("member") {
         "start each member's table with [[member]], in double brackets"
@@ -44,6 +51,24 @@ pub(super) fn explain_syntax(error: &toml::de::Error, text: &str) -> String {
         ""
     };
     format!("{error}{advice}").trim_end().to_owned()
+}
+
+/// Finds a character that is invisible or looks like TOML's syntax, on the line that has `offset`.
+fn look_alike(text: &str, offset: usize) -> Option<(char, &'static str)> {
+    let start = text.get(..offset)?.rfind('\n').map_or(0, |newline| newline + 1);
+    let line = text[start..].split(['\n', '#']).next()?;
+    line.chars().filter(|letter| !letter.is_ascii()).find_map(|letter| {
+        let name = match letter {
+            '\u{a0}' | '\u{202f}' => "a no-break space",
+            '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => {
+                "an invisible character"
+            }
+            '\u{2018}'..='\u{201f}' => "a typographic quote",
+            _ if letter.is_whitespace() => "a non-ASCII space",
+            _ => return None,
+        };
+        Some((letter, name))
+    })
 }
 
 /// Rewords a Serde message in TOML's terms.

@@ -78,6 +78,23 @@ fn saved_forms_give_one_configuration() {
 }
 
 #[test]
+fn look_alike_characters_are_named() {
+    for (clean, pasted, cause) in [
+        ("node = ", "node =\u{a0}", "no-break space (U+00A0)"),
+        ("node = ", "node\u{a0}= ", "no-break space"),
+        ("    node", "\u{a0}\u{a0}node", "no-break space"),
+        ("[replica]", "[replica]\u{a0}", "no-break space"),
+        ("\"data\"", "\"data\"\u{2003}", "non-ASCII space"),
+        ("node = 1", "node = 1\u{200b}", "invisible character"),
+        ("\"data\"", "“data”", "typographic quote"),
+    ] {
+        let error = refusal(&MINIMAL.replace(clean, pasted));
+        assert!(error.contains(cause), "{error}");
+    }
+    assert!(!refusal(&MINIMAL.replace("\"data\"", "data # “a”")).contains("U+"));
+}
+
+#[test]
 fn saved_forms_give_one_secret() {
     for secret in [SECRET, "пароль-пароль-пароль"] {
         for file in saved_forms(&format!("{secret} \n\n{SECRET}2\n")) {
