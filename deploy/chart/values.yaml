@@ -105,6 +105,7 @@ rdma:
   cores: 4
 
 # Extra configuration file keys, by section, such as {timers: {election_timeout: 500ms}}.
+# An empty value counts as not set.
 config: {}
 
 # How long to wait between pods in a rolling restart. A restarted pod has a new IP address, so this

@@ -50,6 +50,27 @@ secret users
 {{- end -}}
 {{- end }}
 
+{{/* A value in TOML. `toToml` would write the integers of a values file as floats. */}}
+{{- define "quorate.toml" -}}
+{{- $items := list -}}
+{{- if kindIs "map" . -}}
+  {{- range $key, $value := . -}}
+    {{- if not (kindIs "invalid" $value) -}}
+      {{- $items = append $items (print (toJson $key) " = " (include "quorate.toml" $value)) -}}
+    {{- end -}}
+  {{- end -}}
+  {{- print "{" (join ", " $items) "}" -}}
+{{- else if kindIs "slice" . -}}
+  {{- range . -}}
+    {{- if kindIs "invalid" . }}{{ fail "a list under `config` has an empty item: remove it" }}{{ end -}}
+    {{- $items = append $items (include "quorate.toml" .) -}}
+  {{- end -}}
+  {{- print "[" (join ", " $items) "]" -}}
+{{- else -}}
+  {{- toJson . -}}
+{{- end -}}
+{{- end }}
+
 {{- define "quorate.labels" -}}
 app.kubernetes.io/name: quorate
 app.kubernetes.io/instance: {{ .Release.Name | quote }}

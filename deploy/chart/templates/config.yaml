@@ -28,7 +28,17 @@
 {{- if and .Values.rdma.enabled .Values.rdma.trustedFabric }}
   {{- $_ := set $defaults "rdma" (dict "trusted_fabric" true) }}
 {{- end }}
-{{- $sections := mergeOverwrite $defaults (deepCopy .Values.config) }}
+{{- $sections := $defaults }}
+{{- /* An empty value counts as not set, so that it cannot remove a default such as TLS. */}}
+{{- range $section, $keys := .Values.config }}
+  {{- if kindIs "map" $keys }}
+    {{- $table := get $sections $section | default dict }}
+    {{- range $key, $value := $keys }}
+      {{- if not (kindIs "invalid" $value) }}{{ $_ := set $table $key $value }}{{ end }}
+    {{- end }}
+    {{- $_ := set $sections $section $table }}
+  {{- end }}
+{{- end }}
 # One file per pod, identical except for the replica ID. The admin pod's file has the cluster size
 # in its name, so that it never acts on the member list from an earlier or later release.
 apiVersion: v1
@@ -45,9 +55,8 @@ data:
   {{ $file }}: |
     {{- range $section, $keys := $sections }}
     [{{ $section }}]
-    {{- /* `toToml` would write the integers of a values file as floats. */}}
     {{- range $key, $value := $keys }}
-    {{ $key }} = {{ toJson $value }}
+    {{ $key }} = {{ include "quorate.toml" $value }}
     {{- end }}
     {{- end }}
     {{- range $ordinals }}
