@@ -31,6 +31,11 @@ pub enum UsersError {
         "{place}: this user is already defined on an earlier line. Remove one of the two lines"
     )]
     Duplicate { place: String },
+    #[error(
+        "the users file {file} has no user who can log in, so it would lock everybody out. Check \
+         that it is complete, and that at least one user has `on` and a password"
+    )]
+    NoLogin { file: PathBuf },
     #[error("no users file is configured. Set `users` under [client] and restart the replica")]
     NoFile,
     #[error(

@@ -35,6 +35,13 @@ fn saved_forms_give_the_same_users() {
 }
 
 #[test]
+fn file_without_a_login_is_refused() {
+    for text in ["", "# Our users\n", "user default off nopass +@all\n", "user app on +@all\n"] {
+        assert!(load(text).is_err_and(|error| error.contains("lock everybody out")), "{text}");
+    }
+}
+
+#[test]
 fn other_encodings_are_named() {
     let without_mark: Vec<u8> = CLEAN.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for form in [&b"user app on >p\xe4ssword"[..], &without_mark] {
@@ -53,7 +60,7 @@ fn files_of_redis_and_valkey_load() {
         let old = "user old off sanitize-payload resetchannels alldbs -@all";
         assert_eq!(load(format!("user app on #{hash} {rules}\n{old}\n")).as_ref(), Ok(&clean));
     }
-    load("user app +@all -pfadd -client|pause -config|rewrite +json.get").expect("valid");
+    load("user app on >a +@all -pfadd -client|pause -config|rewrite +json.get").expect("valid");
 }
 
 #[test]

@@ -362,6 +362,10 @@ impl Users {
                 return Err(UsersError::Duplicate { place });
             }
         }
+        // Nobody could log in to load a correct file afterwards.
+        if !users.values().any(|user| user.has_access()) {
+            return Err(UsersError::NoLogin { file: file.into() });
+        }
         Ok(users)
     }
 
