@@ -88,6 +88,15 @@ fn import(records: &[&[u8]], trailer: &[u8], memory_max: u64) -> Result<rdb::Imp
     rdb::import(&file[..], (Limits::default(), memory_max), [1, 2])
 }
 
+/// Returns the reply to `RESTORE` with this payload, after adding its checksum.
+fn restore(mut payload: Vec<u8>) -> String {
+    payload.extend(crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Redis, &payload).to_le_bytes());
+    let args: OwnedArgs = [&b"k"[..], b"0", &payload].into_iter().collect();
+    let operation = OPERATIONS.iter().find(|it| it.name == "restore").expect("a command");
+    let restore = Command::Call { operation, seed: 1, args: Items::Args(args.args()) };
+    run(&mut Store::new(Limits::default()), &restore)
+}
+
 const STRING: &[u8] = b"\x00\x01k\x01v";
 
 #[test]
@@ -150,6 +159,41 @@ fn a_stream_of_redis_8_is_imported_with_its_pending_entries() {
 }
 
 /// Saved by Redis 8.8 after `HPERSIST`, with both encodings of hashes, and two arrays.
+/// The type and the value of a stream with the one entry 1-1, and with this length and last ID.
+fn stream_value(length: u8, last_id: [u8; 2]) -> (u8, Vec<u8>) {
+    let mut store = Store::new(Limits::default());
+    run(&mut store, "xadd s 1-1 f v");
+    let item = store.databases()[0].items().next().expect("a key");
+    let payload = rdb::dump(b"", item.collection.as_deref(), dialect::Dialect::Valkey);
+    // Drop the version and the checksum. The value then ends with three IDs and three counts.
+    let mut value = payload[1..payload.len() - 10].to_vec();
+    let at = value.len() - 9;
+    value[at..at + 3].copy_from_slice(&[length, last_id[0], last_id[1]]);
+    (payload[0], value)
+}
+
+#[test]
+fn import_counts_the_entries_of_a_stream() {
+    for length in [0, 1, 5] {
+        let (tag, value) = stream_value(length, [1, 1]);
+        let imported = import(&[&[tag, 1, b's'], &value, STRING], b"", u64::MAX).expect("readable");
+        assert_eq!(query(&imported.store, 0, "xlen s"), "1");
+        assert_eq!(imported.store.len(), 2);
+
+        let reply = restore([&[tag][..], &value, &[10, 0]].concat());
+        assert_eq!(reply.contains("Bad data format"), length != 1, "{reply}");
+    }
+}
+
+#[test]
+fn corrupt_key_is_named() {
+    let (tag, value) = stream_value(1, [0, 1]);
+    let error =
+        |records: &[&[u8]]| import(records, b"", u64::MAX).expect_err("corrupt").to_string();
+    assert!(error(&[&[tag, 1, b's'], &value]).contains("inconsistent (key \"s\")"));
+    assert!(error(&[STRING, STRING]).contains("twice (key \"k\")"));
+}
+
 #[test]
 fn hashes_without_deadlines_are_imported() {
     let file = include_bytes!("../formats/fixtures/redis-8.8-persisted.rdb");
@@ -232,12 +276,7 @@ fn every_skipped_record_is_named() {
 /// Replicas of an older release must get the same result from `RESTORE`.
 #[test]
 fn restore_refuses_the_encoding_with_deadlines() {
-    let mut payload = b"\x18\0\0\0\0\0\0\0\0\x01\x00\x01f\x01v\x0e\x00".to_vec();
-    payload.extend(crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Redis, &payload).to_le_bytes());
-    let args: OwnedArgs = [&b"k"[..], b"0", &payload].into_iter().collect();
-    let operation = OPERATIONS.iter().find(|it| it.name == "restore").expect("a command");
-    let restore = Command::Call { operation, seed: 1, args: Items::Args(args.args()) };
-    let reply = run(&mut Store::new(Limits::default()), &restore);
+    let reply = restore(b"\x18\0\0\0\0\0\0\0\0\x01\x00\x01f\x01v\x0e\x00".to_vec());
     assert!(reply.contains("a hash with expiring fields is not supported"), "{reply}");
 }
 

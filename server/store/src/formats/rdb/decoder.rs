@@ -44,6 +44,9 @@ pub(super) struct Decoder<R> {
     pub(super) headroom: u64,
     /// The maximum string length.
     pub(super) bytes_max: usize,
+    /// Whether a stream whose stored length differs from its number of entries is an error. Some
+    /// servers load and save such a stream, but `RESTORE` must keep its result for the log's sake.
+    pub(super) checks_stream_length: bool,
 }
 
 /// The elements of a compact list.
@@ -353,7 +356,7 @@ impl<R: Read> Decoder<R> {
             self.stream_node(&mut stream)?;
         }
 
-        let len = self.length()?;
+        let (stored_len, len) = (self.length()?, stream.len() as u64);
         stream.last_id = self.id()?;
         stream.added = len;
         if tag != tag::STREAM_1 {
@@ -363,8 +366,11 @@ impl<R: Read> Decoder<R> {
             stream.added = self.length()?.min(i64::MAX as u64);
         }
         let newest = stream.last().as_deref().map(id_of);
-        if len != stream.len() as u64 || newest > Some(stream.last_id) {
+        if self.checks_stream_length && stored_len != len || newest > Some(stream.last_id) {
             return Err(INVALID_STREAM);
+        }
+        if stored_len != len {
+            stream.added = stream.added.max(len);
         }
 
         let mut released = 0;

@@ -106,6 +106,12 @@ pub enum Error {
     /// The bytes violate the format.
     #[error("the RDB file is corrupt ({0}). Create a new one with `redis-cli --rdb FILE`")]
     Corrupt(&'static str),
+    /// The record of a key violates the format. The text names the key.
+    #[error(
+        "the RDB file is corrupt: {0}. Create a new one with `redis-cli --rdb FILE`, and if that \
+         has the same fault, delete or rewrite the key first"
+    )]
+    CorruptKey(String),
     /// The checksum at the end is wrong.
     #[error("the RDB file is corrupt (checksum mismatch). Save or copy it again")]
     Checksum,
@@ -212,6 +218,7 @@ pub fn import(
         headroom: memory_max,
         // The longest element that a collection can hold.
         bytes_max: u32::MAX as usize,
+        checks_stream_length: false,
     };
     decoder.version = version(&decoder.array::<HEADER_BYTES>()?)
         .ok_or(Error::Corrupt("it does not start with an RDB header"))?;
@@ -308,6 +315,7 @@ impl Imported {
             Ok(value) => Ok(value),
             Err(Error::Unsupported(what)) => Err(what),
             Err(Error::Unreadable(what)) => return Err(Error::Unreadable(named(what))),
+            Err(Error::Corrupt(what)) => return Err(Error::CorruptKey(named(what.into()))),
             Err(error) => return Err(error),
         };
 
@@ -318,7 +326,7 @@ impl Imported {
                 decoder.reserve(key.len())?;
                 self.store.select(database as u8);
                 if self.store.contains(&key) {
-                    return Err(Error::Corrupt("a key occurs twice"));
+                    return Err(Error::CorruptKey(named("a key occurs twice".into())));
                 }
                 // The store reads 0 as "no deadline".
                 let deadline_ms = deadline_ms.map_or(0, |deadline| deadline.max(1) as u64);
@@ -389,6 +397,7 @@ pub fn label(input: impl Read) -> io::Result<String> {
         work: u64::MAX,
         headroom: 0,
         bytes_max: LABEL_BYTES_MAX,
+        checks_stream_length: true,
     };
     let mut read = || -> Result<_, Error> {
         let is_labelled = version(&decoder.array::<HEADER_BYTES>()?).is_some()
@@ -437,6 +446,7 @@ pub(crate) fn load(
         work: budget.work,
         headroom: budget.headroom.bytes,
         bytes_max: string_bytes_max(limits),
+        checks_stream_length: true,
     };
     let value = decoder.byte().and_then(|tag| decoder.value(tag));
     budget.work = decoder.work;
