@@ -130,6 +130,17 @@ fn status_shows_a_restored_backup() {
 }
 
 #[test]
+fn client_address_is_refused() {
+    let site = Site::new();
+    site.generate();
+    let client = site.host(2);
+    for line in ["checkpoint {}", "rebuild {}", "status {}", "backup {} file", "init --addr {}"] {
+        let printed = site.run(&line.replace("{}", &client)).unwrap_err();
+        assert!(printed.contains("needs its admin address, 127.0.80.2:"), "{line}: {printed}");
+    }
+}
+
+#[test]
 fn later_runs_keep_own_sections() {
     let site = Site::new();
     site.generate();

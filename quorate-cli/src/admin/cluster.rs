@@ -6,7 +6,7 @@ use crate::arguments::{ClusterAddressArgs, CredentialArgs};
 use crate::config::ReplicaFile;
 use crate::config::location::{self, PACKAGED_CONFIG};
 use crate::server::Server;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use quorate::config::read_secret;
 use quorate::status::Status;
 use std::io;
@@ -98,12 +98,19 @@ impl Cluster {
     /// The replicas at `addresses`, with the credentials that the command line names.
     ///
     /// # Errors
-    /// When a file cannot be read.
+    /// When a file cannot be read, or it lists one of `addresses` as a service's client address.
     pub fn with_credentials(
         addresses: &[String],
         credentials: &CredentialArgs,
         server: &dyn Server,
     ) -> Result<Self> {
+        let path = credentials.config.clone().unwrap_or_else(location::default_file);
+        // A pipe can only be read once.
+        if path.is_file()
+            && let Ok(config) = ReplicaFile::read(&path, server)
+        {
+            refuse_client_addresses(addresses, &config)?;
+        }
         let cluster = match (&credentials.config, credentials.admin_secret_file.as_deref()) {
             (Some(path), secret_file) => Self::from_file_for(addresses, path, secret_file, server)?,
             (None, Some(file)) => Self::at_admin_ports(Vec::new(), file)?,
@@ -197,6 +204,26 @@ impl Cluster {
         }
         polls
     }
+}
+
+/// Only the server takes admin requests on its client port.
+fn refuse_client_addresses(addresses: &[String], config: &ReplicaFile) -> Result<()> {
+    if config.client_port.is_some() {
+        return Ok(());
+    }
+    for member in config.members.iter().filter(|member| member.client != member.admin) {
+        if let Some(client) = member.client.as_ref().map(String::from)
+            && addresses.contains(&client)
+        {
+            let admin = member.admin.as_ref().map_or_default(|admin| format!(", {admin}"));
+            bail!(
+                "{client} is the client address of replica {}, but this command needs its admin \
+                 address{admin}",
+                member.node
+            );
+        }
+    }
+    Ok(())
 }
 
 /// The configuration file to use when no cluster is specified. `None` selects the local cluster.

@@ -121,13 +121,22 @@ impl<R: BufRead + 'static> Response<R> {
 }
 
 fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
-    let mut line = String::new();
-    if reader.take(LINE_BYTES_MAX).read_line(&mut line)? == 0 {
+    let mut line = Vec::new();
+    if reader.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
         return Err(AdminError::Io(io::Error::other(
             "the connection was closed without a reply; check that this is a replica's client \
              address, and look at that replica's log. For a service other than the Redis server, \
              pass its admin address and --admin-secret-file",
         )));
+    }
+    let line = String::from_utf8_lossy(&line);
+    // A library service's ports answer with a TLS alert or a binary frame.
+    if !line.starts_with(['+', '-', ':', '$']) && line.trim_end().contains(char::is_control) {
+        return Err(AdminError::NotAReplica(
+            "this is not a Redis server's client port. For any other service, this command needs \
+             the admin address instead of the client address, and --admin-secret-file"
+                .into(),
+        ));
     }
     if line.starts_with("-NOAUTH") {
         return Err(AdminError::Refused(format!(
@@ -187,6 +196,12 @@ mod tests {
     #[test]
     fn a_closed_connection_is_reported_as_an_io_error() {
         assert!(matches!(read_line(&mut io::empty()), Err(AdminError::Io(_))));
+    }
+
+    #[test]
+    fn tls_alert_is_not_printed() {
+        let error = read_line(&mut &b"\x15\x03\x03\x00\x02\x02\x32"[..]).unwrap_err();
+        assert!(error.to_string().contains("needs the admin address"), "{error}");
     }
 
     #[test]
