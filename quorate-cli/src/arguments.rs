@@ -371,8 +371,8 @@ pub struct RestoreArgs {
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// Restore into the data directory of the replica that this file configures. Can be repeated if
-    /// several replicas run on this host.
-    #[arg(long, value_name = "CONFIG", required = true)]
+    /// several replicas run on this host [default: `QUORATE_CONFIG`].
+    #[arg(long, value_name = "CONFIG")]
     pub config: Vec<PathBuf>,
 }
 

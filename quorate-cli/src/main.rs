@@ -5,6 +5,7 @@ use anyhow::bail;
 use clap::{CommandFactory, Subcommand};
 use quorate_cli::arguments::{BackupArgs, Cli, Command, RestoreArgs};
 use quorate_cli::backup::{self, Verbatim};
+use quorate_cli::config::location;
 use quorate_cli::offline::restore::{self, Input};
 use quorate_cli::program;
 use quorate_cli::server::NoServer;
@@ -32,7 +33,8 @@ fn main() -> ExitCode {
         AnyCommand::General(it) => program::dispatch(it, &NoServer, Cli::<AnyCommand>::command),
         AnyCommand::Backup(args) => backup::run(args, &NoServer, &Verbatim),
         AnyCommand::Restore(args) => {
-            restore::run(Input::open(&args.file, 0)?, &args.config, &NoServer)
+            let files = location::restore_targets(&args.config)?;
+            restore::run(Input::open(&args.file, 0)?, &files, &NoServer)
         }
         AnyCommand::Serve { .. } => bail!(
             "this program was built without the server. Install the package, or run `cargo install \

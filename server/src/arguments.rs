@@ -141,17 +141,16 @@ pub enum RdbReader {
 
 /// `quorate restore`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("target").required(true)))]
 pub struct RestoreArgs {
     /// Backup or RDB file to restore, or `-` for standard input.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// Create a local cluster of three replicas in this directory, for `quorate cluster`.
-    #[arg(long, value_name = "DIR", group = "target")]
+    #[arg(long, value_name = "DIR", conflicts_with = "config")]
     pub dir: Option<PathBuf>,
     /// Restore into the data directory of the replica that this file configures. Can be repeated if
-    /// several replicas run on this host.
-    #[arg(long, value_name = "CONFIG", group = "target")]
+    /// several replicas run on this host [default: `QUORATE_CONFIG`].
+    #[arg(long, value_name = "CONFIG")]
     pub config: Vec<PathBuf>,
     /// When importing an RDB file, skip records that Quorate does not support, such as functions
     /// and module data, or the incremental files of an append-only directory. Without this option,

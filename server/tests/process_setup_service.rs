@@ -117,7 +117,8 @@ fn status_shows_a_restored_backup() {
     for node in [1, 2, 3] {
         fs::remove_dir_all(site.config(node).with_file_name("log")).unwrap();
     }
-    site.run(&format!("restore echo.backup --config {}", site.config(1).display())).unwrap();
+    // This finds replica 1's directory through `QUORATE_CONFIG`.
+    site.run("restore echo.backup").unwrap();
 
     let _replicas = [1, 2, 3].map(start);
     let lines = ["Replica 1 holds a restored backup", "Replica 2 holds no restored backup"];

@@ -1,5 +1,6 @@
 //! Finds the configuration file if the command line doesn't name one.
 
+use anyhow::{Context, Result};
 use std::path::PathBuf;
 
 /// Environment variable that sets the default configuration file.
@@ -17,4 +18,20 @@ pub fn from_environment() -> Option<PathBuf> {
 #[must_use]
 pub fn default_file() -> PathBuf {
     from_environment().unwrap_or(PACKAGED_CONFIG.into())
+}
+
+/// The files in `named`, or else the one in [`CONFIG_VARIABLE`]. A restore writes to a data
+/// directory, so it never falls back to [`PACKAGED_CONFIG`].
+///
+/// # Errors
+/// If there is neither.
+pub fn restore_targets(named: &[PathBuf]) -> Result<Vec<PathBuf>> {
+    if !named.is_empty() {
+        return Ok(named.to_vec());
+    }
+    let file = from_environment().context(
+        "there is nowhere to restore to: pass a replica's configuration file with --config, or set \
+         QUORATE_CONFIG. For a local cluster of the Redis server, pass --dir",
+    )?;
+    Ok(vec![file])
 }

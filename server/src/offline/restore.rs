@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use quorate::Builder;
 use quorate_cli::backup::Summary;
 use quorate_cli::backup_file::Tee;
+use quorate_cli::config::location;
 use quorate_cli::offline::restore::{self, Input, print};
 use quorate_cli::output::{escape, quantity};
 use quorate_cli::progress::megabytes;
@@ -35,11 +36,12 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
     if let Some(directory) = &args.dir {
         return restore_local(args, input, directory);
     }
+    let files = location::restore_targets(&args.config)?;
     if rdb::version(input.start()).is_none() && !input.is_written_by(&RedisServer)? {
-        return restore::run(input, &args.config, &RedisServer);
+        return restore::run(input, &files, &RedisServer);
     }
 
-    for path in &args.config {
+    for path in &files {
         if let Some(service) = quorate_cli::config::service_of(path) {
             bail!(
                 "{}: it contains Redis data, but {} is for the service `{}`. Use a backup of that \
@@ -50,7 +52,7 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
             );
         }
     }
-    let configs = args.config.iter().map(|path| Config::read(path));
+    let configs = files.iter().map(|path| Config::read(path));
     let configs = configs.collect::<Result<Vec<_>>>()?;
     restore(args, input, &configs)?;
     restore::print_next_steps(&with_defaults(&configs));
