@@ -11,6 +11,7 @@ use crate::status::Status;
 use crate::{AnyStateMachine, CommandFilter, Describer, Handle, NodeId, Pending, StartError};
 use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
+use quorate_ffi::process::Usage;
 use quorate_ffi::thread::CpuMask;
 use quorate_pmem_log::{Log, LogOptions, SyncDriver, open_medium};
 use quorate_replica::SubscriptionFilter;
@@ -55,6 +56,7 @@ pub struct Builder {
     pub(crate) monitoring: Option<String>,
     #[cfg(feature = "client")]
     pub(crate) admin: crate::admin::port::AdminOptions,
+    pub(crate) service_name: String,
     pub(crate) is_network_trusted: bool,
     /// The configuration keys that errors recommend in place of the builder's methods.
     #[cfg(feature = "tcp")]
@@ -170,6 +172,7 @@ impl Replica {
             monitoring: None,
             #[cfg(feature = "client")]
             admin: crate::admin::port::AdminOptions::default(),
+            service_name: String::new(),
             is_network_trusted: false,
             #[cfg(feature = "tcp")]
             method_keys: &[],
@@ -574,6 +577,11 @@ impl Builder {
         let options = self.with_client_address(options);
         let spin = options.unstable.spin;
         let node = Node::new(options, transport, log, recovered, Box::new(machine))?;
+        let name = self.service_name.clone();
+        node.handle().describe_service(move |service| {
+            service.name.clone_from(&name);
+            service.resident_bytes = Usage::of(None).ok().map(|usage| usage.resident_bytes);
+        });
         #[cfg(feature = "client")]
         let listener = match &self.clients {
             Some(address) => Some(self.listen_for_clients(address, node.handle(), is_free)?),

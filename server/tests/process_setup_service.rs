@@ -142,6 +142,15 @@ fn client_address_is_refused() {
 }
 
 #[test]
+fn service_reports_its_name_and_memory() {
+    let site = Site::new();
+    site.generate();
+    let replica = Builder::from_file(site.config(1)).unwrap().start(Echo).unwrap();
+    assert!(replica.handle().metrics().contains("quorate_service_info{name=\"echo\"} 1"));
+    assert!(replica.handle().report().server.resident_bytes > Some(1 << 20));
+}
+
+#[test]
 fn later_runs_keep_own_sections() {
     let site = Site::new();
     site.generate();

@@ -88,6 +88,7 @@ impl Config {
                 builder = builder.member_admin(member.node, admin);
             }
         }
+        builder.service_name = replica.service.clone().unwrap_or_default();
         builder.method_keys = &METHOD_KEYS;
         builder.segment_bytes = self.unstable.segment_bytes;
         builder.listen = replica.listen_peer.as_ref().map(String::from);

@@ -45,6 +45,9 @@ impl From<Report> for Status {
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceInfo {
+    /// The name of the service. The default is `service` in the configuration file, or empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
     /// The version of the program. The default is the version of this library.
     pub version: String,
     /// The absolute path of the replica's data directory; empty if its log is in memory.
@@ -58,6 +61,9 @@ pub struct ServiceInfo {
     /// The limit on `data_bytes`; 0 or `None` if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_bytes_max: Option<u64>,
+    /// The resident memory of the whole process.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resident_bytes: Option<u64>,
     /// Open client connections. Add to this and to `traffic`, because there may be several ports.
     pub clients: u64,
     /// Exported as the `quorate_client_*` metrics.

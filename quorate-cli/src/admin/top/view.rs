@@ -52,8 +52,8 @@ impl View {
         text.push(String::new());
 
         text.push(format!(
-            "{:>4} {:>11} {:>11} {:>11} {:>8}",
-            "node", "keys", "memory", "maxmemory", "clients"
+            "{:>4} {:>11} {:>11} {:>11} {:>11} {:>8}",
+            "node", "keys", "data", "maxmemory", "memory", "clients"
         ));
         text.extend(polls.iter().filter_map(|poll| poll.status.as_ref().ok()).map(usage));
         text.push(String::new());
@@ -145,11 +145,12 @@ impl View {
 fn usage(status: &quorate::status::Report) -> String {
     let server = &status.server;
     format!(
-        "{:>4} {:>11} {:>11} {:>11} {:>8}",
+        "{:>4} {:>11} {:>11} {:>11} {:>11} {:>8}",
         status.node.0,
         or_dash(server.keys),
         or_dash(server.data_bytes.map(ByteSize)),
         or_dash(server.data_bytes_max.filter(|max| *max > 0).map(ByteSize)),
+        or_dash(server.resident_bytes.map(ByteSize)),
         server.clients,
     )
 }
@@ -181,6 +182,7 @@ pub(crate) mod tests {
         };
         let server = json!({
             "keys": slot, "data_bytes": 3 << 20, "data_bytes_max": 1 << 30, "clients": node,
+            "resident_bytes": 40 << 20,
         });
         let status = json!({
             "node": node, "process": node, "cluster": null, "recovered_from": null, "protocol": 1,
@@ -239,9 +241,9 @@ The links between replicas are not encrypted.
 ! 10.0.0.3:7000 is unreachable (connection refused). If it is down, restart it with its \
 existing data directory; otherwise check the network
 
-node        keys      memory   maxmemory  clients
-   1        1200     3.0 MiB     1.0 GiB        1
-   2        1199     3.0 MiB     1.0 GiB        2
+node        keys        data   maxmemory      memory  clients
+   1        1200     3.0 MiB     1.0 GiB    40.0 MiB        1
+   2        1199     3.0 MiB     1.0 GiB    40.0 MiB        2
 
 node request p50  p99 ms commit p50  p99 ms fsync p50  p99 ms fsyncs/s    MB/s
    1           -       -          -       -      0.38    0.50      100     5.0

@@ -50,6 +50,7 @@ export function snapshot(text) {
 
   return {
     id,
+    service: all('quorate_service_info')[0]?.name,
     cluster: all('quorate_cluster_info')[0]?.cluster_id,
     role,
     members,

@@ -273,12 +273,14 @@ function charts(replica) {
 export function render(state) {
   const { replica, failure, history, now, updatedAt } = state;
   const verdict = failure ? staleVerdict(state) : liveVerdict(state);
-  document.title = `${verdict.title} · Quorate${replica ? ` replica ${replica.id}` : ''}`;
+  const name = replica?.service || 'Quorate';
+  document.title = `${verdict.title} · ${name}${replica ? ` replica ${replica.id}` : ''}`;
   document.body.classList.toggle('is-stale', Boolean(failure));
   show('verdict', banner(verdict));
   if (!replica) return;
 
   document.querySelector('main').hidden = false;
+  show('name', name);
   show('identity', replica.cluster && `cluster ${replica.cluster} · `,
     `replica ${replica.id} · version ${replica.version}`,
     ` · storage: ${replica.storageBackend}`);

@@ -72,7 +72,14 @@ fn label_value(message: &str) -> String {
     message.replace('\\', r"\\").replace('"', r#"\""#)
 }
 
+/// Metrics about the service and its clients.
 pub(crate) fn clients(page: &mut Page, service: &ServiceInfo, problems: &[Problem]) {
+    page.family(
+        Kind::Gauge,
+        "quorate_service_info",
+        "Always 1; the label holds the name of the service, if it has one.",
+        [(format!("name=\"{}\"", label_value(&service.name)), 1.0)],
+    );
     let is_locked_out = problems.iter().any(|it| matches!(it, Problem::ClientsLockedOut { .. }));
     page.gauges([
         ("quorate_client_connections", "Open client connections.", service.clients as f64),
