@@ -202,10 +202,8 @@ fn a_quiescent_sentinel_stops_naming_a_leader_that_hangs() {
     let leader = cluster.leader();
     let follower = cluster.follower(&[]);
     cluster.wait("quiescence", || {
-        let status = cluster.report(follower)?;
-        let steps = status.counters.steps;
-        std::thread::sleep(Duration::from_millis(500));
-        (cluster.report(follower)?.counters.steps == steps).then_some(())
+        let peers = cluster.report(follower)?.peers;
+        peers.iter().all(|peer| peer.last_contact_ms > Some(500)).then_some(())
     });
 
     let mut sentinel = Client::new(&cluster.address(follower));

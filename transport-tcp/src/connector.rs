@@ -4,7 +4,7 @@ use crate::Readiness;
 use mio::net::UnixStream;
 use quorate_consensus::NodeId;
 use quorate_transport::Channel;
-use rustix::net::{SendFlags, sendmsg};
+use rustix::net::{SendFlags, send, sendmsg};
 use std::any::Any;
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -132,7 +132,10 @@ pub(crate) fn send_without_signal(
     socket: impl AsFd,
     buffers: &[io::IoSlice<'_>],
 ) -> io::Result<usize> {
-    Ok(sendmsg(socket, buffers, &mut Default::default(), SendFlags::NOSIGNAL)?)
+    Ok(match buffers {
+        [bytes] => send(socket, bytes, SendFlags::NOSIGNAL)?,
+        _ => sendmsg(socket, buffers, &mut Default::default(), SendFlags::NOSIGNAL)?,
+    })
 }
 
 impl ByteStream for UnixStream {

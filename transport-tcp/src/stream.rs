@@ -77,10 +77,7 @@ impl Read for Stream {
 
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match &mut self.encryption {
-            None => self.socket.write(bytes),
-            Some(encryption) => encryption.write(&mut *self.socket, &[IoSlice::new(bytes)]),
-        }
+        self.write_vectored(&[IoSlice::new(bytes)])
     }
 
     fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {

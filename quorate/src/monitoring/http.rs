@@ -102,7 +102,12 @@ async fn receive(mut stream: Box<dyn Duplex>, site: Arc<Site>) {
     });
 }
 
-async fn answer(mut stream: Box<dyn Duplex>, method: &str, path: &str, site: &Site) -> io::Result<()> {
+async fn answer(
+    mut stream: Box<dyn Duplex>,
+    method: &str,
+    path: &str,
+    site: &Site,
+) -> io::Result<()> {
     // HAProxy's health checks use OPTIONS by default, so it needs the same status as GET.
     let is_allowed = matches!(method, "GET" | "HEAD" | "OPTIONS");
     let (content_type, (status, text)) = match page::file(path) {

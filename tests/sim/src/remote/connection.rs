@@ -253,7 +253,9 @@ impl World {
     ) {
         for mut connection in std::mem::take(&mut remote.abandoned) {
             self.read_requests(&mut connection, remote, shape);
-            connection.calls.cancel_reads();
+            if connection.requests.pieces.is_empty() && connection.requests.arrived.is_empty() {
+                connection.calls.cancel_reads();
+            }
             take_output(&mut connection.calls);
             let is_empty = connection.requests.pieces.is_empty() && connection.calls.is_empty();
             if !is_empty && !self.has_ended(&connection) {
