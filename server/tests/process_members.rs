@@ -229,7 +229,7 @@ fn long_membership_changes_under_load_lose_and_double_nothing() {
 }
 
 /// The same changes with a constant rate of writes and a large state, which new members receive as
-/// a checkpoint. `docs/reference/benchmarks.md` has the command.
+/// a checkpoint. `benches/README.md` has the command.
 #[test]
 #[ignore = "a benchmark of several minutes"]
 fn membership_changes_under_a_constant_load() {
