@@ -344,6 +344,8 @@ fn connections_spread_over_threads() {
     assert_eq!(Vec::from_iter(connections.into_values()), [2; 4]);
 
     drop(port);
+    // A client may have reconnected while the port was closing.
+    reports.try_iter().for_each(drop);
     assert_eq!(reports.try_recv(), Err(TryRecvError::Disconnected), "a thread is still running");
 }
 

@@ -4,6 +4,10 @@ use crate::venue::{Reporter, Venue, first, leader};
 use quorate::session::Ended;
 use quorate::{Client, Failure, Position, Reason};
 use quorate_rig::{TIMEOUT, until};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -174,4 +178,62 @@ fn time_has_a_fraction() {
         str::from_utf8(&reply).unwrap().split_once(' ').unwrap().1.parse::<u64>().unwrap()
     });
     assert!(times.is_sorted() && times.iter().any(|ns| ns % 1_000_000 > 0), "{times:?}");
+}
+
+/// Forwards connections to `target`. Once `is_clogged` is set, the first one takes no more bytes.
+fn clogging_relay(target: String, is_clogged: Arc<AtomicBool>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        for (index, near) in listener.incoming().map(Result::unwrap).enumerate() {
+            let Ok(far) = TcpStream::connect(&target) else { return };
+            let (mut from, mut to) = (far.try_clone().unwrap(), near.try_clone().unwrap());
+            std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+            let is_clogged = Arc::clone(&is_clogged);
+            std::thread::spawn(move || {
+                let mut bytes = [0; 4096];
+                while let Ok(count @ 1..) = (&near).read(&mut bytes) {
+                    until("the link is free", || index > 0 || !is_clogged.load(SeqCst));
+                    let _ = (&far).write_all(&bytes[..count]);
+                }
+            });
+        }
+    });
+    address
+}
+
+// Rule S21.
+#[test]
+fn clogged_connection_expires_no_session() {
+    let venue = Venue::new(1);
+    let _replicas = venue.start_all();
+    let (mut options, is_clogged) = (venue.options(), Arc::new(AtomicBool::new(false)));
+    options.addresses = vec![clogging_relay(venue.clients[0].clone(), Arc::clone(&is_clogged))];
+    (options.prefer, options.response_timeout) = (quorate::client::Prefer::Given, TIMEOUT);
+    let client = Client::with_options(options).unwrap();
+    let session = client.open_session("a", SECOND).wait().unwrap();
+
+    is_clogged.store(true, SeqCst);
+    let (reply, goal) = (session.propose(b"late"), Instant::now() + 3 * SECOND);
+    until("it has been renewed for long", || session.certain_until() > goal);
+    is_clogged.store(false, SeqCst);
+    reply.wait().unwrap();
+}
+
+// Rule S21.
+#[test]
+fn holder_without_a_replica_is_in_doubt() {
+    let venue = Venue::new(1);
+    let replicas = venue.start_all();
+    let client = venue.client();
+    let session = client.open_session("a", SECOND).wait().unwrap();
+    assert!(client.is_connected());
+
+    drop(replicas);
+    session.in_doubt().wait().unwrap();
+    assert!(session.certain_until() <= Instant::now());
+    assert!(!client.is_connected() && client.last_error().is_some());
+    let _replicas = venue.start_all();
+    until("it is certain again", || session.certain_until() > Instant::now());
+    session.close().wait().unwrap();
 }

@@ -336,7 +336,8 @@ impl Calls {
                 self.groups += 1;
             }
             ClientMessage::Subscribe { id, topic, .. }
-                if !self.client.may_subscribe(replica, &topic) =>
+                if topic.len() <= TOPIC_BYTES_MAX
+                    && !self.client.may_subscribe(replica, &topic) =>
             {
                 self.end(id, Err(Failure::Rejected(Reason::Forbidden)));
             }
@@ -539,3 +540,6 @@ impl Calls {
         self.output.push_replies(&header, items);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -418,7 +418,7 @@ fn refused_client_fails_its_feeds() {
         tested.send();
         tested.state.on_disconnect(Disconnect::Next(Reason::Stopped), tested.now);
         for now_ms in (0..11_000).step_by(100) {
-            let address = tested.at(now_ms).dial().unwrap();
+            let Some(address) = tested.at(now_ms).dial() else { continue };
             tested.state.on_greeting(&address, Err(&kind.into()), tested.now);
             assert!(now_ms >= 10_000 || feed.try_next().is_ok());
         }

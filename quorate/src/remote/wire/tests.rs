@@ -19,6 +19,8 @@ fn client_messages() -> Vec<ClientMessage> {
         ClientMessage::Proof { code: Bytes::from_static(b"code") },
         ClientMessage::Cancel { id: 8 },
         ClientMessage::Hello { versions, shard: Some(2), is_side: false },
+        ClientMessage::Hello { versions, shard: None, is_side: true },
+        ClientMessage::Check { id: 9, sessions: Bytes::from_static(&[1; 16]) },
     ]
 }
 
