@@ -255,9 +255,9 @@ pub mod status {
     pub use quorate_pmem_log::LogStatistics;
     pub use quorate_replica::{
         ApplicationProblem, Availability, BUCKET_BOUNDS, Buckets, CheckpointStatus, ClientTraffic,
-        Copies, Counters, EVIDENCE_TIMEOUT, Latencies, Notification, PeerStatus, Problem,
-        Quantiles, Report, ServiceInfo, Severity, SnapshotTransfer, Stage, StageLatency, Status,
-        Subscription, Verdict,
+        Copies, Counters, EVIDENCE_TIMEOUT, EventStatus, Latencies, Notification, PeerStatus,
+        Problem, Quantiles, Report, ServiceInfo, Severity, SnapshotTransfer, Stage, StageLatency,
+        Status, Subscription, Verdict,
     };
 }
 

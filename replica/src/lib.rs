@@ -107,8 +107,8 @@ pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};
 pub use status::{
     ApplicationProblem, Availability, CheckpointStatus, CheckpointTaken, ClientTraffic, Copies,
-    Counters, EVIDENCE_TIMEOUT, Latencies, PeerStatus, Problem, Report, ServiceInfo, Severity,
-    SnapshotTransfer, Status, Verdict,
+    Counters, EVIDENCE_TIMEOUT, EventStatus, Latencies, PeerStatus, Problem, Report, ServiceInfo,
+    Severity, SnapshotTransfer, Status, Verdict,
 };
 pub use text::{escape, is_unprintable};
 pub use threads::front_end::FrontEnd;

@@ -54,6 +54,8 @@ pub(crate) struct RateLimits {
     pub(crate) dropped_forwards: RateLimit,
     pub(crate) deferred_commands: RateLimit,
     pub(crate) session_gaps: RateLimit,
+    /// Each line names another session, so several are allowed per interval.
+    pub(crate) expired_sessions: [RateLimit; 10],
     pub(crate) held_proposals: RateLimit,
     pub(crate) paused_timeouts: RateLimit,
     pub(crate) slow_applies: RateLimit,

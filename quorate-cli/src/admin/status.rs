@@ -242,6 +242,7 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
         let _ = writeln!(out, "{transfer}");
     }
     out.push_str(&backups(polls));
+    out.push_str(&sessions_and_events(polls).unwrap_or_default());
     // Show this even if there are problems, because people look for it right after a mistake.
     out.push_str(&history(polls).unwrap_or_default());
 
@@ -256,6 +257,23 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
         out.push_str("No replica reports a problem.\n");
     }
     out
+}
+
+/// `None` for a service that uses neither. Each replica has its own feeds, so those are added up.
+fn sessions_and_events(polls: &[Poll]) -> Option<String> {
+    let Status { open_sessions, counters, events, .. } = admin::newest(polls)?;
+    let feeds: usize = polls.iter().filter_map(Poll::reachable).map(|it| it.events.feeds).sum();
+    let (expired, bytes) = (counters.sessions_expired, events.retained_bytes as u64);
+    let retained = match bytes {
+        0 => "none retained".into(),
+        _ => format!("{} retained from slot {}", bytesize::ByteSize(bytes), events.oldest_slot),
+    };
+    (*open_sessions > 0 || expired > 0 || feeds > 0 || bytes > 0).then(|| {
+        format!(
+            "Sessions: {open_sessions} open, {expired} expired. Feeds: {feeds} open. Events: \
+             {retained}.\n"
+        )
+    })
 }
 
 /// Which replicas hold a restored backup. Before `quorate init`, this also names those that don't,

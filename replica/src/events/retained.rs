@@ -1,6 +1,6 @@
 //! [`Retained`], the newest events, as checkpoints store them (rule F2).
 
-use super::encoding::{last_place, pairs};
+use super::encoding::{last_place, pairs, take_record};
 use super::position::{Place, Position};
 use crate::client::outcome::Reason;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -69,6 +69,13 @@ impl Retained {
     pub(super) fn begin_era(&mut self, id: u64, uncertain_after: Option<Slot>) {
         let newest = self.newest_slot();
         self.eras.push((id.max(1), uncertain_after.map_or(newest, |slot| slot.min(newest))));
+    }
+
+    /// The slot of the oldest event, or 0 if there is none.
+    pub(super) fn oldest_slot(&self) -> Slot {
+        let block = self.pages.front().and_then(|page| page.blocks.first());
+        let oldest = block.and_then(|block| take_record(&mut pairs(block).next()?.1));
+        oldest.map_or(Slot::ZERO, |record| record.place.0)
     }
 
     /// The slot of the newest event, which is always retained.

@@ -11,6 +11,7 @@ use super::feed::{EventPage, EventSource};
 use super::position::{Place, Position};
 use super::retained::{Retained, cost};
 use crate::client::outcome::{Failure, Reason};
+use crate::status::EventStatus;
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use parking_lot::Mutex;
@@ -18,7 +19,7 @@ use quorate_consensus::Slot;
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 use std::task::{Context, Poll, ready};
 use tokio::sync::oneshot;
 
@@ -48,6 +49,11 @@ pub(crate) struct EventStore {
     /// The blocks that are not in `index` yet.
     queue: SegQueue<Bytes>,
     index: Mutex<Index>,
+    /// The number of [`LocalSource`]s. Each remote feed has one too.
+    feeds: AtomicUsize,
+    /// What [`EventStore::status`] found when it last got the lock.
+    sampled_bytes: AtomicUsize,
+    sampled_oldest_slot: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -72,7 +78,23 @@ struct Topic {
 impl EventStore {
     pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
         let index = Mutex::new(Index { bytes_max, ..Index::default() });
-        Arc::new(Self { queue: SegQueue::new(), index })
+        let (feeds, sampled_bytes, sampled_oldest_slot) = Default::default();
+        Arc::new(Self { queue: SegQueue::new(), index, feeds, sampled_bytes, sampled_oldest_slot })
+    }
+
+    /// Never blocks. While a subscriber holds the lock, this repeats the last figures.
+    pub(crate) fn status(&self) -> EventStatus {
+        if let Some(index) = self.index.try_lock() {
+            self.sampled_bytes.store(index.retained.bytes(), Ordering::Relaxed);
+            self.sampled_oldest_slot.store(index.retained.oldest_slot().0, Ordering::Relaxed);
+            drop(index);
+            self.index_queued(&mut Woken::new());
+        }
+        EventStatus {
+            feeds: self.feeds.load(Ordering::Relaxed),
+            retained_bytes: self.sampled_bytes.load(Ordering::Relaxed),
+            oldest_slot: Slot(self.sampled_oldest_slot.load(Ordering::Relaxed)),
+        }
     }
 
     /// Adds the events of one slot, and collects their subscribers in `woken`. Never blocks.
@@ -267,6 +289,7 @@ pub(crate) struct LocalSource {
 
 impl LocalSource {
     pub(crate) fn new(store: Arc<EventStore>, topic: &str, after: Position) -> Self {
+        store.feeds.fetch_add(1, Ordering::Relaxed);
         Self { store, topic: topic.as_bytes().into(), after, wake_up: None }
     }
 }
@@ -296,9 +319,10 @@ impl EventSource for LocalSource {
     }
 }
 
-/// A topic without events would keep the subscriber's entry forever.
 impl Drop for LocalSource {
     fn drop(&mut self) {
+        self.store.feeds.fetch_sub(1, Ordering::Relaxed);
+        // A topic without events would keep the subscriber's entry forever.
         if self.wake_up.take().is_some() {
             self.store.with(|index, _| {
                 index.topic(&self.topic).waiting.retain(|sender| !sender.is_closed());

@@ -8,7 +8,7 @@ use super::replicated_state::{Outcomes, ReplicatedState};
 use super::scope::{Scope, SessionRequest};
 use super::state_machine::{AnyStateMachine, Context};
 use crate::events::encoding::encode_block;
-use quorate_consensus::session::SessionChange;
+use quorate_consensus::session::{Ended, SessionChange};
 use quorate_consensus::{Slot, checksum};
 use std::io;
 
@@ -49,6 +49,9 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
                 }
                 SessionChange::Ended(session, why) => {
                     machine.session_ended(context, session, *why)?;
+                    if *why == Ended::Expired {
+                        outcomes.on_expired(session);
+                    }
                     Call::SessionEnded(session, *why)
                 }
             };

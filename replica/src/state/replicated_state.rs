@@ -26,7 +26,7 @@ use quorate_consensus::batch::{
     OpenNamed, ResetTime, SessionCommand, take_group, take_item,
 };
 use quorate_consensus::checksum;
-use quorate_consensus::session::{Admission, SessionTable};
+use quorate_consensus::session::{Admission, SessionInfo, SessionTable};
 use quorate_consensus::{
     BootstrapRecord, Configuration, Configurations, PROTOCOL_CANONICAL, PROTOCOL_NAMED_DATA,
     PROTOCOL_SESSIONS, Payload, ReplyPayload, Slot, Stamp, Value, ValueKind, Versions, prng,
@@ -151,6 +151,9 @@ pub(crate) trait Outcomes<M: ?Sized> {
 
     /// A command that opens, renews or closes a session was applied.
     fn on_session_command(&mut self, _session: u64) {}
+
+    /// A named session has expired.
+    fn on_expired(&mut self, _session: &SessionInfo) {}
 }
 
 impl<M: ?Sized> Outcomes<M> for () {}

@@ -32,6 +32,7 @@ impl Page {
         page.replica(status);
         page.peers(&status.peers);
         page.replica_counters(status);
+        page.sessions_and_events(status);
         page.latencies(status);
         page.log(status);
         page.checkpoints(&status.checkpoints);
@@ -247,6 +248,29 @@ impl Page {
                 counters.leader_changes,
             ),
         ]);
+    }
+
+    fn sessions_and_events(&mut self, status: &Status) {
+        let events = &status.events;
+        self.gauges([
+            ("quorate_sessions_open", "Open named sessions.", status.open_sessions as f64),
+            ("quorate_feeds_open", "Feeds that this replica serves.", events.feeds as f64),
+            (
+                "quorate_events_retained_bytes",
+                "Size of the events that are retained for subscribers.",
+                events.retained_bytes as f64,
+            ),
+            (
+                "quorate_events_oldest_slot",
+                "Slot of the oldest retained event, or 0 if there is none.",
+                events.oldest_slot.0 as f64,
+            ),
+        ]);
+        self.counters([(
+            "quorate_sessions_expired_total",
+            "Named sessions that were not renewed within their time to live.",
+            status.counters.sessions_expired,
+        )]);
     }
 
     fn latencies(&mut self, status: &Status) {

@@ -134,6 +134,13 @@ pub struct Status {
     pub commands_in_flight: usize,
     /// Payload bytes of the log in memory.
     pub window_bytes: usize,
+    /// The cluster's open named sessions as of `applied_slot`, including those that the state
+    /// machine keeps.
+    #[serde(default)]
+    pub open_sessions: usize,
+    /// This replica's feeds and retained events.
+    #[serde(default)]
+    pub events: EventStatus,
     /// Counters since startup.
     pub counters: Counters,
     /// Log counters since startup.
@@ -192,6 +199,20 @@ pub enum Availability {
 impl Availability {
     /// All variants, indexed by discriminant.
     pub(crate) const ALL: [Self; 3] = [Self::Starting, Self::Serving, Self::Unavailable];
+}
+
+/// The status of a replica's events.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct EventStatus {
+    /// The local and remote feeds that this replica serves. A remote feed does not count while its
+    /// client has stopped asking for more, because the application does not read it.
+    pub feeds: usize,
+    /// The size of the retained events, as [`crate::NodeOptions::event_bytes_max`] counts it.
+    pub retained_bytes: usize,
+    /// Slot of the oldest retained event; 0 if there is none.
+    pub oldest_slot: Slot,
 }
 
 /// The status of a replica's checkpoints.
@@ -343,6 +364,8 @@ pub struct Counters {
     pub commands_deduplicated: u64,
     /// Command groups rejected because an earlier group of their session is missing.
     pub session_gaps: u64,
+    /// Named sessions that have expired since this replica caught up after its start.
+    pub sessions_expired: u64,
     /// Batches proposed as leader.
     pub batches_proposed: u64,
     /// Commands in those batches.

@@ -145,6 +145,14 @@ function tiles(replica) {
     tile('Data', bytes(replica.dataBytes),
       dataBytesMax ? `limit ${bytes(dataBytesMax)}` : 'no limit'),
   ];
+  const { sessions, expiredSessions, feeds, eventBytes, oldestEventSlot } = replica;
+  // Many services use neither sessions nor events.
+  const sessionsAndEvents = sessions || expiredSessions || feeds || eventBytes ? [
+    tile('Sessions', integer(sessions), `${integer(expiredSessions)} expired since the start`),
+    tile('Feeds', integer(feeds), 'on this replica'),
+    tile('Events', bytes(eventBytes),
+      oldestEventSlot ? `retained from slot ${integer(oldestEventSlot)}` : 'none retained'),
+  ] : [];
   return [
     tile('Leader', leader ? `Replica ${leader}` : 'None',
       `commit slot ${integer(replica.commitSlot)}`),
@@ -153,6 +161,7 @@ function tiles(replica) {
     tile('Log', bytes(replica.logBytes),
       diskFreeBytes !== undefined && `${bytes(diskFreeBytes)} free on disk`),
     tile('Clients', integer(replica.clients), 'on this replica'),
+    ...sessionsAndEvents,
   ];
 }
 

@@ -49,6 +49,8 @@ pub(crate) struct Summary {
     pub(crate) has_parts: bool,
     /// Whether the rules of protocol version 4 apply (rule V9).
     pub(crate) is_extended: bool,
+    /// See [`crate::Status::open_sessions`].
+    pub(crate) open_sessions: usize,
     /// The timestamp at which [`crate::StateMachine::next_deadline_ms`] is reached.
     timer_ms: Option<u64>,
     /// When the leader has to commit a timestamp: for that timer, or for the named sessions.
@@ -90,6 +92,7 @@ impl Summary {
             limit,
             has_parts: !state.parts.is_empty(),
             is_extended: state.sessions.is_extended(),
+            open_sessions: state.sessions.named_count(),
             timer_ms,
             deadline_ms: match state.sessions.next_tick_ms() {
                 Some(tick_ms) => Some(tick_ms.min(timer_ms.unwrap_or(u64::MAX))),

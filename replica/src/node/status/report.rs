@@ -12,7 +12,8 @@ use crate::options::NodeOptions;
 use crate::status::distribution::{Distribution, Quantiles};
 use crate::status::stages::{Stage, Stages};
 use crate::status::{
-    Availability, CheckpointStatus, Counters, Histograms, Latencies, PeerStatus, Problem, Status,
+    Availability, CheckpointStatus, Counters, EventStatus, Histograms, Latencies, PeerStatus,
+    Problem, Status,
 };
 use quorate_consensus::Address;
 use quorate_consensus::{
@@ -184,6 +185,8 @@ pub(crate) fn initial_status(
         waiting_requests: 0,
         commands_in_flight: 0,
         window_bytes: 0,
+        open_sessions: 0,
+        events: EventStatus::default(),
         counters: metrics.counters,
         log: log.statistics(),
         checkpoints: CheckpointStatus::default(),
@@ -270,6 +273,8 @@ impl Node {
         let sessions = &self.parts.clients.sessions;
         status.commands_in_flight = sessions.local.in_flight() as usize;
         status.counters.requests_failed += sessions.callers.failed;
+        status.open_sessions = self.parts.application.summary().open_sessions;
+        status.events = self.parts.env.shared.events.status();
         status.availability = self.parts.monitor.availability();
         let age_ms = |at| self.parts.env.now().since(at).0 / 1_000_000;
         status.last_reply_ms = sessions.local.answered_at().map(age_ms);

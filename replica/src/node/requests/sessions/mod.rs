@@ -331,6 +331,20 @@ impl Sessions {
                 self.epochs.on_opened(session, leads, at.now);
             }
             GroupOutcome::SessionCommand(session) => self.proxy.on_session_command(session, table),
+            // Until this replica's own first command, it is repeating expiries of the past.
+            GroupOutcome::Expired(_) if self.local.answered_at().is_none() => {}
+            GroupOutcome::Expired(session) => {
+                counters.sessions_expired += 1;
+                if log_limits.expired_sessions.iter_mut().any(|it| it.add(1, at.now).is_some()) {
+                    tracing::info!(
+                        name = crate::escape(session.name()),
+                        principal = session.principal().map(crate::escape),
+                        id = session.id(),
+                        total = counters.sessions_expired,
+                        "a session has expired"
+                    );
+                }
+            }
         }
     }
 }

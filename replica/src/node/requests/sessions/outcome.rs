@@ -3,7 +3,7 @@
 use crate::state::replicated_state::{AppliedCommands, Outcomes};
 use quorate_consensus::ReplyPayload;
 use quorate_consensus::batch::GroupHeader;
-use quorate_consensus::session::SessionTable;
+use quorate_consensus::session::{SessionInfo, SessionTable};
 
 /// What clients need to know about an applied value.
 pub(crate) enum GroupOutcome {
@@ -26,6 +26,7 @@ pub(crate) enum GroupOutcome {
     NoSession(u64),
     Opened(u64),
     SessionCommand(u64),
+    Expired(SessionInfo),
 }
 
 impl<M: ?Sized> Outcomes<M> for Vec<GroupOutcome> {
@@ -71,5 +72,9 @@ impl<M: ?Sized> Outcomes<M> for Vec<GroupOutcome> {
 
     fn on_session_command(&mut self, session: u64) {
         self.push(GroupOutcome::SessionCommand(session));
+    }
+
+    fn on_expired(&mut self, session: &SessionInfo) {
+        self.push(GroupOutcome::Expired(session.clone()));
     }
 }
