@@ -69,6 +69,9 @@ pub enum Command {
     /// Show or change the members of a running cluster.
     #[command(subcommand)]
     Member(MemberCommand),
+    /// Show or end the named sessions of a running cluster.
+    #[command(subcommand)]
+    Sessions(SessionsCommand),
     /// Take a checkpoint now, and wait until it is durable.
     Checkpoint(CheckpointArgs),
     /// Repair a replica whose state has diverged from the majority, by copying a peer's state.
@@ -311,6 +314,31 @@ pub struct ActivateArgs {
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
+}
+
+/// `quorate sessions`
+#[derive(Debug, Subcommand)]
+pub enum SessionsCommand {
+    /// List the open sessions, ordered by name.
+    List {
+        /// Print a JSON array with an object for each session.
+        #[arg(long)]
+        json: bool,
+        /// The cluster.
+        #[command(flatten)]
+        cluster: ClusterAddressArgs,
+    },
+    /// End a session, as if the state machine had revoked it.
+    ///
+    /// Its client can open a new session of the same name. Exits with code 2 if no open session has
+    /// this name.
+    End {
+        /// The session's name, as `quorate sessions list` shows it.
+        name: String,
+        /// The cluster.
+        #[command(flatten)]
+        cluster: ClusterAddressArgs,
+    },
 }
 
 /// `quorate rebuild`

@@ -1,7 +1,7 @@
 //! The frame of a `quorate` program: its logging, its errors, and the dispatch of the commands.
 
 use crate::admin::{
-    activate, checkpoint, init, members, rebuild, reset_time, status, top, transfer,
+    activate, checkpoint, init, members, rebuild, reset_time, sessions, status, top, transfer,
 };
 use crate::arguments::{Cli, Command, ConfigCommand};
 use crate::config::{self, location};
@@ -68,6 +68,7 @@ pub fn dispatch(
         Command::Status(args) => status::run(args, server),
         Command::Top(args) => top::run(args, server),
         Command::Member(command) => members::run(command, server),
+        Command::Sessions(command) => sessions::run(command, server),
         Command::Checkpoint(args) => checkpoint::run(args, server),
         Command::Log(command) => log_command::run(command, server),
         Command::Rebuild(args) => rebuild::run(args, server),

@@ -1,9 +1,10 @@
 //! Runs the administrative commands against a plain counter, through its admin ports.
 
 use crate::process::{Directory, quorate};
+use quorate::session::Ended;
 use quorate::status::{Problem, Severity};
-use quorate::{Builder, BytesMut, CheckpointView, Context, Replica, StateMachine};
-use quorate_rig::{loopback_addresses, until};
+use quorate::{Builder, BytesMut, CheckpointView, Client, Context, Replica, StateMachine};
+use quorate_rig::{TIMEOUT, loopback_addresses, until};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::ops::RangeInclusive;
@@ -175,6 +176,8 @@ fn every_command_needs_the_admin_secret() {
         &["member", "remove", "3", "--addr", address],
         &["activate", "1", "--addr", address],
         &["reset-time", "--addr", address],
+        &["sessions", "list", "--addr", address],
+        &["sessions", "end", "a", "--addr", address],
         &["checkpoint", address],
         &["rebuild", address],
         &["backup", address, &backup],
@@ -267,4 +270,42 @@ fn needless_repairs_change_nothing() {
     assert!(service.run(&["reset-time"], 1).contains("nothing to reset"));
     let (code, printed) = service.command(&["rebuild", service.admin(1)]);
     assert!(code == Some(2) && printed.contains("nothing to rebuild"), "{printed}");
+}
+
+/// One reply has at most 1,000 sessions.
+#[test]
+fn every_session_is_listed() {
+    let service = Service::initialized();
+    assert!(service.run(&["sessions", "list"], 1).contains("no session is open"));
+    let client = Client::local(&service.replica(1).handle()).unwrap().with_timeout(TIMEOUT);
+    let opening =
+        Vec::from_iter((0..1_100).map(|it| client.open_session(&format!("a{it:04}"), TIMEOUT)));
+    let _sessions = Vec::from_iter(opening.into_iter().map(|it| it.wait().unwrap()));
+
+    assert_eq!(service.run(&["sessions", "list"], 2).lines().count(), 1 + 1_100);
+    let json = service.run(&["sessions", "list", "--json"], 2);
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(json[1_099]["name"], "a1099");
+    assert!(json[0]["since_renewal_ms"].as_u64() <= json[0]["ttl_ms"].as_u64(), "{}", json[0]);
+    service.await_status(1, 0, "Sessions: 1100 open, 0 expired.");
+
+    // More than one list lies between this name and its prefix.
+    let _last = client.open_session("az", TIMEOUT).wait().unwrap();
+    assert!(service.run(&["sessions", "end", "az"], 1).contains("ended the session `az`"));
+}
+
+#[test]
+fn session_is_ended_by_its_escaped_name() {
+    let service = Service::initialized();
+    let client = Client::local(&service.replica(1).handle()).unwrap().with_timeout(TIMEOUT);
+    let session = client.open_session("a\0\u{9b}2J\n", TIMEOUT).wait().unwrap();
+    let shown = r"a\u{0}\u{9b}2J\n";
+    assert!(service.run(&["sessions", "list"], 1).contains(shown));
+    assert!(service.run(&["sessions", "list", "--json"], 1).contains(r"a\u0000\u009b2J\n"));
+
+    assert!(service.run(&["sessions", "end", shown], 2).contains(shown));
+    session.propose(b"+").wait().unwrap_err();
+    assert_eq!(session.ended().wait(), Ok(Ended::Revoked));
+    let (code, printed) = service.command(&["sessions", "end", shown, "--addr", service.admin(1)]);
+    assert!(code == Some(2) && printed.contains("no open session is named"), "{printed}");
 }

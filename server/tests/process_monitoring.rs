@@ -2,6 +2,7 @@
 
 use crate::process::client::Client;
 use crate::process::{self, Cluster, wait};
+use crate::process_backup::ran;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
@@ -298,4 +299,16 @@ fn an_idle_cluster_with_a_stopped_voter_is_not_ready_as_a_whole() {
         "{reason}"
     );
     cluster.wait("a ready leader", || (get(endpoint, "/ready").0 == 200).then_some(()));
+}
+
+/// `process_library.rs` tests these commands with sessions, which Redis clients don't open.
+#[test]
+fn client_port_carries_the_session_commands() {
+    let mut cluster = Cluster::prepare_of(1, "sessions", "file", |_| {});
+    cluster.start_all();
+    let address = cluster.address(1);
+    Client::new(&address).insist("SET a 1");
+    assert_eq!(ran(&["sessions", "list", "--json", "--addr", &address], 0).trim(), "[]");
+    let printed = ran(&["sessions", "end", "a b", "--addr", &address], 2);
+    assert!(printed.contains("no open session is named `a b`"), "{printed}");
 }

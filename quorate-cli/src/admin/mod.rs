@@ -13,6 +13,7 @@ pub mod init;
 pub mod members;
 pub mod rebuild;
 pub mod reset_time;
+pub mod sessions;
 pub mod status;
 pub mod top;
 pub mod transfer;

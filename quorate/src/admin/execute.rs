@@ -4,6 +4,7 @@ use super::{Backup, Error, Reply, Request, TIME_AHEAD_MS_MIN};
 use crate::members::{INIT_GRACE, Initialized, MemberChange, ReconfigurationError};
 use crate::status::{PeerStatus, RoleName, Status};
 use crate::{Failure, Handle, NodeId, Reason};
+use quorate_replica::PortRequests;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -16,6 +17,9 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 const SUCCESSOR_GRACE: Duration = Duration::from_secs(1);
 /// How long a restored cluster has to elect a leader and to activate the newest version.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The names and principals in a list of sessions end after this many bytes. JSON may need six
+/// times as much, which still fits into a reply.
+const LISTED_BYTES_MAX: usize = 512 << 10;
 
 /// Carries out `request` on `replica`, and waits up to `timeout` for its outcome.
 ///
@@ -54,6 +58,8 @@ pub async fn execute(
             replica.record_backup();
             Ok(Reply::Done)
         }
+        Request::Sessions { after } => list_sessions(timed, &after).await,
+        Request::EndSession { name } => end_session(timed, &name).await,
     }
 }
 
@@ -225,5 +231,38 @@ async fn reset_time(replica: &Handle, deadline: Instant) -> Result<Reply, Error>
         if Instant::now() >= deadline {
             return Err(Error::InProgress("replicated time is still ahead of the clocks".into()));
         }
+    }
+}
+
+async fn list_sessions(replica: &Handle, after: &str) -> Result<Reply, Error> {
+    replica.barrier().await?;
+    let mut sessions = replica.sessions(after).await?;
+    let mut bytes = 0;
+    sessions.retain(|it| {
+        let has_room = bytes < LISTED_BYTES_MAX;
+        bytes += it.name.len() + it.principal.as_ref().map_or(0, String::len);
+        has_room
+    });
+    Ok(Reply::Sessions { sessions, now_ms: replica.stamp_ms() })
+}
+
+async fn end_session(replica: &Handle, name: &str) -> Result<Reply, Error> {
+    replica.barrier().await?;
+    // A list starts after a name, and a prefix sorts just before this one.
+    let mut after = name.to_owned();
+    after.pop();
+    loop {
+        let mut sessions = replica.sessions(&after).await?;
+        if let Some(session) = sessions.iter().find(|it| it.name == name) {
+            replica.end_session(session).await?;
+            return Ok(Reply::SessionEnded(session.clone()));
+        }
+        let Some(last) = sessions.pop().filter(|last| *last.name < *name) else {
+            return Err(Error::Rejected(format!(
+                "no open session is named `{}`: `quorate sessions list` shows the names",
+                crate::escape(name)
+            )));
+        };
+        after = last.name;
     }
 }

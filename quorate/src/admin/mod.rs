@@ -34,6 +34,7 @@ pub use protocol::{call, serve};
 use crate::NodeId;
 use crate::backup::CheckpointTaken;
 use crate::members::MemberChange;
+use crate::session::OpenSession;
 use crate::status::Report;
 use serde::{Deserialize, Serialize};
 
@@ -80,6 +81,17 @@ pub enum Request {
     Backup,
     /// Records that a backup from this replica is safely stored, for the metric of the last backup.
     BackupStored,
+    /// Lists some of the open named sessions, ordered by name. The reply is [`Reply::Sessions`].
+    Sessions {
+        /// Empty at first, and then the last name of the previous reply, until that has none.
+        after: String,
+    },
+    /// [Ends](crate::Handle::end_session) the session that has this name now. The reply is
+    /// [`Reply::SessionEnded`].
+    EndSession {
+        /// The session's name.
+        name: String,
+    },
 }
 
 /// If replicated time is ahead by less than this, it corrects itself within ten seconds.
@@ -111,6 +123,15 @@ pub enum Reply {
     Checkpoint(CheckpointTaken),
     /// The replica has replaced its state with a peer's checkpoint at this slot.
     Rebuilt(crate::Slot),
+    /// The next open sessions.
+    Sessions {
+        /// Empty after the last one.
+        sessions: Vec<OpenSession>,
+        /// The current time on the clock of [`OpenSession::renewed_at_ms`].
+        now_ms: u64,
+    },
+    /// This session has ended.
+    SessionEnded(OpenSession),
     /// The backup has begun. This is the only reply that cannot be serialized.
     #[serde(skip)]
     Backup(Backup),
@@ -124,7 +145,8 @@ pub enum Error {
     #[error("{0}")]
     Rejected(String),
     /// The request has not succeeded yet, or its outcome is unknown. It is safe to repeat it,
-    /// except that a transfer without a named successor may move leadership twice.
+    /// except that a transfer without a named successor may move leadership twice, and that
+    /// `EndSession` may end a later session of the same name.
     #[error("{0}")]
     TryAgain(String),
     /// A checkpoint, a rebuild or a time reset has outlasted the timeout, and is continuing.

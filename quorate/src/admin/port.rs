@@ -256,6 +256,7 @@ async fn answer(Visitor { stream, peer, place, .. }: Visitor, shared: Arc<Shared
     };
     if let Ok(Envelope { request, .. }) = &call.request
         && !is_report(request)
+        && !matches!(request, Request::Sessions { .. })
     {
         tracing::info!(%peer, ?request, "admin request");
     }

@@ -32,7 +32,7 @@ const BYTES: u8 = 67;
 
 /// The largest request holds two addresses.
 const REQUEST_BYTES_MAX: u32 = 16 << 10;
-/// A backup is read in parts of about 1 MiB, and a status has a few kilobytes.
+/// A backup is read in parts of about 1 MiB, and a list of sessions has at most about 3 MiB.
 const REPLY_BYTES_MAX: u32 = 4 << 20;
 /// How long the other end has to take a frame.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);

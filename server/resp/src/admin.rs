@@ -10,6 +10,7 @@
 //! | `ACTIVATE version`, `BACKUP DONE`, `TRANSFER [id]` | `+OK` when it is complete |
 //! | `CHECKPOINT`, `REBUILD`, `RESETTIME` | `+OK` when it has begun |
 //! | one of the last four with `WAIT ms` | the outcome as JSON |
+//! | `SESSIONS [after]`, `ENDSESSION name` | the outcome as JSON. Both also take `WAIT ms` |
 //! | `BACKUP` | integers for the size and bulk strings for the bytes, until the connection closes |
 //!
 //! A change is `learner AT`, `voter AT`, `replace OLD AT`, `move AT` or `remove NODE`, where `AT`
@@ -67,6 +68,8 @@ pub fn command(request: &Request, timeout: Duration) -> Option<Vec<String>> {
         Request::ResetTime => [words(&["RESETTIME"]), wait].concat(),
         Request::Backup => words(&["BACKUP"]),
         Request::BackupStored => words(&["BACKUP", "DONE"]),
+        Request::Sessions { after } => [words(&["SESSIONS", after]), wait].concat(),
+        Request::EndSession { name } => [words(&["ENDSESSION", name]), wait].concat(),
         _ => return None,
     };
     Some([words(&["QUORATE"]), rest].concat())
@@ -77,7 +80,10 @@ impl Call {
     pub(crate) fn parse(name: &str, arguments: &[&str]) -> Result<Self, String> {
         let is = |word: &str, keyword| word.eq_ignore_ascii_case(keyword);
         let name = name.to_ascii_uppercase();
-        let can_wait = matches!(&*name, "TRANSFER" | "CHECKPOINT" | "REBUILD" | "RESETTIME");
+        let can_wait = matches!(
+            &*name,
+            "TRANSFER" | "CHECKPOINT" | "REBUILD" | "RESETTIME" | "SESSIONS" | "ENDSESSION"
+        );
         let (arguments, wait) = match arguments {
             [rest @ .., word, ms] if can_wait && is(word, "WAIT") => {
                 let ms = ms.parse().map_err(|_| "WAIT expects a number of milliseconds")?;
@@ -100,12 +106,17 @@ impl Call {
             ("RESETTIME", []) => Request::ResetTime,
             ("BACKUP", []) => Request::Backup,
             ("BACKUP", [word]) if is(word, "DONE") => Request::BackupStored,
+            ("SESSIONS", []) => Request::Sessions { after: String::new() },
+            ("SESSIONS", &[after]) => Request::Sessions { after: after.into() },
+            ("ENDSESSION", &[name]) => Request::EndSession { name: name.into() },
             _ => {
                 let (what, usage) = match &*name {
                     "INIT" => ("argument", "[NOWAIT]"),
                     "ACTIVATE" => ("version", "version"),
                     "TRANSFER" => ("replica ID", "[replica-id] [WAIT ms]"),
                     "BACKUP" => ("argument", "[DONE]"),
+                    "SESSIONS" => ("argument", "[after] [WAIT ms]"),
+                    "ENDSESSION" => ("argument", "name [WAIT ms]"),
                     _ => ("argument", "[WAIT ms]"),
                 };
                 return Err(format!("invalid {what}. Usage: QUORATE {name} {usage}"));
@@ -129,8 +140,9 @@ impl Call {
         writer: &mut Writer<'_>,
     ) -> Result<(), String> {
         let unserializable = |error| format!("{} {error}", code::ERROR);
+        let has_sessions = matches!(outcome, Ok(Reply::Sessions { .. } | Reply::SessionEnded(_)));
         match outcome {
-            _ if self.wait.is_some() => {
+            _ if self.wait.is_some() || has_sessions => {
                 writer.bulk(&json::encode_outcome(&outcome).map_err(unserializable)?);
             }
             Ok(Reply::Status(status)) => {
@@ -243,6 +255,8 @@ mod tests {
             Request::ResetTime,
             Request::Backup,
             Request::BackupStored,
+            Request::Sessions { after: String::new() },
+            Request::EndSession { name: "WAIT".into() },
         ];
         for request in changes.into_iter().chain(others) {
             let words = command(&request, Duration::from_secs(9)).unwrap();

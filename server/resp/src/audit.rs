@@ -19,7 +19,7 @@ const TOO_LONG: &str = "ERR the command is too long for the audit log, which all
 
 /// Administrative subcommands that change nothing. They are not audited, because monitoring tools
 /// poll them.
-const READ_ONLY: [&str; 6] = ["get", "getuser", "help", "len", "list", "users"];
+const READ_ONLY: [&str; 7] = ["get", "getuser", "help", "len", "list", "sessions", "users"];
 
 /// Settings whose values are safe to log. Tools may also try others, such as `requirepass`.
 const PUBLIC_SETTINGS: [&str; 8] = [
@@ -118,12 +118,13 @@ mod tests {
     #[test]
     fn changes_are_audited_and_polling_is_not() {
         let audited = "FLUSHALL,FLUSHDB ASYNC,SCRIPT FLUSH,CONFIG RESETSTAT,SLOWLOG RESET,ACL LOAD,\
-                       ACL SAVE,ACL DELUSER a b,CLIENT KILL ID 1,QUORATE BACKUP,QUORATE TRANSFER 2";
+                       ACL SAVE,ACL DELUSER a b,CLIENT KILL ID 1,QUORATE BACKUP,QUORATE TRANSFER 2,\
+                       QUORATE ENDSESSION a";
         for request in audited.split(',') {
             assert_eq!(described(request).as_deref(), Some(request));
         }
         let ignored = "SET a 1,AUTH secret,INFO,CONFIG GET *,SLOWLOG GET,ACL LIST,ACL WHOAMI,\
-                       CLIENT LIST,QUORATE STATUS,QUORATE HEALTH";
+                       CLIENT LIST,QUORATE STATUS,QUORATE HEALTH,QUORATE SESSIONS";
         for request in ignored.split(',') {
             assert_eq!(described(request), None);
         }

@@ -71,6 +71,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Request::Rebuild,
         Request::ResetTime,
         Request::Backup,
+        Request::Sessions { after: String::new() },
+        Request::EndSession { name: "a".into() },
     ];
     let mut seeds = Vec::from_iter(requests.iter().flat_map(serde_json::to_vec));
 
