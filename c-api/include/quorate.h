@@ -27,10 +27,10 @@
 // it, so you may call chdir() later.
 //
 // After fork(), the child must not use the library, except that stopping or freeing an inherited
-// replica, client, queue or feed does nothing there. In the parent, quorate_stop() releases the
-// replica's port, connections and directory even while a child is running. If the parent is killed
-// instead, the child keeps them until it exits or calls exec(), so a long-lived child should close
-// the descriptors that it has inherited.
+// replica, client, queue, session or feed does nothing there. In the parent, quorate_stop()
+// releases the replica's port, connections and directory even while a child is running. If the
+// parent is killed instead, the child keeps them until it exits or calls exec(), so a long-lived
+// child should close the descriptors that it has inherited.
 
 #ifndef QUORATE_H
 #define QUORATE_H
@@ -123,6 +123,8 @@ typedef enum {
     // The client has reached another cluster than its own. After a restore or a recovery, create a
     // new client.
     QUORATE_WRONG_CLUSTER = 20,
+    // The application does not allow this client to subscribe to the topic.
+    QUORATE_FORBIDDEN = 21,
 } quorate_code;
 
 // What quorate_next_event() reports. New values may be added, so ignore any that you don't
@@ -150,7 +152,7 @@ typedef enum {
     QUORATE_ENDED_EXPIRED = 2,
     // Another session of the same name was opened.
     QUORATE_ENDED_FENCED = 3,
-    // The state machine has ended it.
+    // The state machine or an operator has ended it.
     QUORATE_ENDED_REVOKED = 4,
     // The state has moved to a new cluster, through a restore or a recovery.
     QUORATE_ENDED_NEW_CLUSTER = 5,
@@ -387,6 +389,13 @@ typedef struct {
                          const quorate_context *context,
                          const quorate_session_info *session,
                          quorate_ended why);
+    // Optional: returns 0 if a client may subscribe to `topic`. After any other result, its feed
+    // fails with QUORATE_FORBIDDEN. `principal` is as in quorate_principal(), and may be NULL. It
+    // is asked again after each MiB of events, and when the client reconnects.
+    //
+    // This runs on the threads that serve clients, concurrently with itself and with all other
+    // callbacks. So it must not block, and must not read the replicated state without a lock.
+    int (*check_subscription)(void *state, const char *principal, const char *topic);
 } quorate_machine;
 
 // Where quorate_replay() stops. If all fields are 0, that is the end of the log. `quorate log
@@ -419,6 +428,14 @@ quorate_code quorate_connect_local(const quorate_replica *replica, quorate_clien
 // Returns the transport of the current connection as a static string: "tcp", "rdma" or "shm". It
 // is empty while the client is not connected, and for NULL.
 const char *quorate_client_transport(const quorate_client *client);
+
+// Returns 1 if the client has a connection to a replica, and 0 if it has none or is NULL.
+int quorate_client_is_connected(const quorate_client *client);
+
+// Fails with the reason why the client last lost a replica or could not connect to one, so that
+// quorate_last_error() has the text. The error stays after the client has reconnected. Returns
+// QUORATE_OK if there has never been one.
+quorate_code quorate_client_last_error(const quorate_client *client);
 
 // Closes the queue's client, with all of its sessions and feeds. Later requests fail with
 // QUORATE_STOPPED. This completes when every outstanding command has its outcome, which takes at
@@ -482,6 +499,12 @@ uint64_t quorate_time_ns(const quorate_context *context);
 // Returns the session that has sent the command. This is NULL for a command from outside a
 // session, and in every callback but `apply`.
 const quorate_session_info *quorate_command_session(const quorate_context *context);
+
+// Returns who is calling, according to its verified TLS certificate. In `query`, that is the
+// remote client. In `apply`, it is the principal of the command's session. This is NULL for a
+// caller without a clear name, for one in this process, and in every other callback. The text is
+// valid only during the callback.
+const char *quorate_principal(const quorate_context *context);
 
 // Sends an event to the subscribers of `topic`, once the slot has been applied. A topic is any
 // UTF-8 text, and needs no declaration. Events must be as deterministic as replies.
@@ -1028,11 +1051,28 @@ quorate_code quorate_session_await_room(const quorate_queue *queue,
 // Completes when the client learns that the session has ended, or stops renewing it, and never
 // times out. `value` is a quorate_ended.
 //
-// A client that cannot reach the cluster learns nothing, although its session may have expired. To
-// protect another system from such a client, have that system check the session's ID.
+// A client that cannot reach the cluster learns nothing, although its session may have expired. So
+// the holder of a lock should use quorate_session_await_doubt() instead.
 quorate_code quorate_session_await_end(const quorate_queue *queue,
                                        const quorate_session *session,
                                        uint64_t user_data);
+
+// Returns for how many more milliseconds the session cannot expire. Each confirmed renewal extends
+// that time. It is 0 if the session is in doubt, is known to have ended, or was never opened.
+//
+// A session can still be fenced or revoked sooner. Your process can also pause right after this
+// call, so have other systems check the session's ID.
+uint64_t quorate_session_certain_for_ms(const quorate_session *session);
+
+// Completes once quorate_session_certain_for_ms() has run out: before the session can expire, or
+// when the client learns of its end. Stop acting as the holder of its locks then. It never times
+// out.
+//
+// The client keeps trying, and an outage expires no session. So this one may well be certain again
+// later, and you can call this again.
+quorate_code quorate_session_await_doubt(const quorate_queue *queue,
+                                         const quorate_session *session,
+                                         uint64_t user_data);
 
 // Ends the session after its outstanding commands. This completes when the state machine has been
 // told, after which none of the session's commands can take effect. It fails if a command has

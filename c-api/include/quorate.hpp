@@ -78,6 +78,9 @@ inline const SessionInfo *command_session(const Context &context) {
     return quorate_command_session(&context);
 }
 
+// Who is calling, or nullptr. See quorate_principal().
+inline const char *principal(const Context &context) { return quorate_principal(&context); }
+
 inline uint64_t time_ns(const Context &context) { return quorate_time_ns(&context); }
 
 inline std::string format_position(Position position) {
@@ -109,6 +112,11 @@ public:
     virtual void enter_new_cluster(const Context &) {}
     virtual void session_opened(const Context &, const SessionInfo &) {}
     virtual void session_ended(const Context &, const SessionInfo &, quorate_ended /*why*/) {}
+    // Runs concurrently with all other methods, and `principal` may be nullptr. An exception
+    // refuses too. See quorate_machine's `check_subscription`.
+    virtual bool allows_subscription(const char * /*principal*/, std::string_view /*topic*/) const {
+        return true;
+    }
 };
 
 class InMemory : public StateMachine {
@@ -221,6 +229,11 @@ template <class Machine> Table table(Machine &machine) {
     table.session_ended = [](void *state, const Context *at, const SessionInfo *session,
                              quorate_ended why) {
         return call<Machine, &Machine::session_ended>(state, *at, *session, why);
+    };
+    table.check_subscription = [](void *state, const char *who, const char *topic) {
+        bool allows = false;
+        guard<Machine>(state, [&](Machine &it) { allows = it.allows_subscription(who, topic); });
+        return allows ? 0 : 1;
     };
     return table;
 }
@@ -394,6 +407,15 @@ public:
     explicit Client(const quorate_client_options *options) { create(quorate_connect, options); }
     explicit Client(const quorate_replica *replica) { create(quorate_connect_local, replica); }
 
+    bool is_connected() const { return quorate_client_is_connected(*this); }
+
+    // See quorate_client_last_error().
+    std::optional<Error> last_error() const {
+        quorate_code code = quorate_client_last_error(*this);
+        if (code == QUORATE_OK) return std::nullopt;
+        return Error(code, quorate_last_error());
+    }
+
     // Blocks until the client is closed. See quorate_client_close().
     void close() {
         Queue queue(*this);
@@ -421,12 +443,21 @@ public:
     uint64_t slot() const { return quorate_session_slot(*this); }
     bool has_room() const { return quorate_session_has_room(*this); }
 
+    // See quorate_session_certain_for_ms().
+    std::chrono::milliseconds certain_for() const {
+        return std::chrono::milliseconds(quorate_session_certain_for_ms(*this));
+    }
+
     void propose(const quorate_queue *queue, std::string_view command, uint64_t user_data = 0) {
         check(quorate_session_propose(queue, *this, command.data(), command.size(), user_data));
     }
 
     void await_room(const quorate_queue *queue, uint64_t user_data = 0) {
         check(quorate_session_await_room(queue, *this, user_data));
+    }
+
+    void await_doubt(const quorate_queue *queue, uint64_t user_data = 0) {
+        check(quorate_session_await_doubt(queue, *this, user_data));
     }
 
     void await_end(const quorate_queue *queue, uint64_t user_data = 0) {

@@ -6,8 +6,9 @@ use crate::error::{Code, Error, entry, free, unless_inherited};
 use crate::queue::Queue;
 use crate::replica::Replica;
 use crate::requests::{submit_to_any, with_value};
+use quorate::Failure;
 use quorate::client::ConnectError;
-use std::ffi::c_char;
+use std::ffi::{c_char, c_int};
 use std::mem::MaybeUninit;
 
 /// A connection to a cluster. It finds the leader, fails over to another replica when necessary,
@@ -65,6 +66,24 @@ pub extern "C" fn quorate_client_transport(client: Option<&Client>) -> *const c_
     let transport = client.and_then(|client| client.inner.transport());
     let name = [c"tcp", c"rdma", c"shm"].into_iter().find(|it| it.to_str().ok() == transport);
     name.unwrap_or_default().as_ptr()
+}
+
+/// Returns 1 if the client has a connection to a replica, and 0 if it has none or is NULL.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_client_is_connected(client: Option<&Client>) -> c_int {
+    client.is_some_and(|client| client.inner.is_connected()).into()
+}
+
+/// Fails with the reason why the client last lost a replica or could not connect to one, so that
+/// quorate_last_error() has the text. The error stays after the client has reconnected. Returns
+/// QUORATE_OK if there has never been one.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_client_last_error(client: Option<&Client>) -> Code {
+    entry(|| {
+        let Some(reason) = required(client, "client")?.inner.last_error() else { return Ok(()) };
+        let text = reason.to_string();
+        Err(Error::new(Error::from(Failure::Rejected(reason)).code, text))
+    })
 }
 
 /// Closes the queue's client, with all of its sessions and feeds. Later requests fail with

@@ -6,6 +6,7 @@ use quorate::{Slot, session};
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_void};
 use std::ptr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Where and when a command or query runs.
@@ -80,7 +81,7 @@ pub enum Ended {
     QUORATE_ENDED_EXPIRED = 2,
     /// Another session of the same name was opened.
     QUORATE_ENDED_FENCED = 3,
-    /// The state machine has ended it.
+    /// The state machine or an operator has ended it.
     QUORATE_ENDED_REVOKED = 4,
     /// The state has moved to a new cluster, through a restore or a recovery.
     QUORATE_ENDED_NEW_CLUSTER = 5,
@@ -125,6 +126,25 @@ pub extern "C" fn quorate_command_session(context: Option<&Context>) -> *const S
         let mut lent = lent.borrow_mut();
         lent.take_if(|it| it.session != session);
         ptr::from_ref(lent.get_or_insert_with(|| SessionNames::new(session)).info())
+    };
+    LENT.try_with(lend).unwrap_or(ptr::null())
+}
+
+/// Returns who is calling, according to its verified TLS certificate. In `query`, that is the
+/// remote client. In `apply`, it is the principal of the command's session. This is NULL for a
+/// caller without a clear name, for one in this process, and in every other callback. The text is
+/// valid only during the callback.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_principal(context: Option<&Context>) -> *const c_char {
+    thread_local! {
+        /// Kept until a call has another principal.
+        static LENT: RefCell<Option<(Arc<str>, CString)>> = const { RefCell::new(None) };
+    }
+    let Some(name) = context.and_then(|it| it.to_rust().principal()) else { return ptr::null() };
+    let lend = |lent: &RefCell<Option<(Arc<str>, CString)>>| {
+        let mut lent = lent.borrow_mut();
+        lent.take_if(|(known, _)| *known != name);
+        lent.get_or_insert_with(|| (Arc::clone(&name), c_string(&name))).1.as_ptr()
     };
     LENT.try_with(lend).unwrap_or(ptr::null())
 }

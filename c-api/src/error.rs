@@ -70,6 +70,8 @@ pub enum Code {
     /// The client has reached another cluster than its own. After a restore or a recovery, create a
     /// new client.
     QUORATE_WRONG_CLUSTER = 20,
+    /// The application does not allow this client to subscribe to the topic.
+    QUORATE_FORBIDDEN = 21,
 }
 
 pub(crate) struct Error {
@@ -112,8 +114,9 @@ impl From<Failure> for Error {
                 QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
                 LogFailed | NotDurable | Retired | StateMachineFailed | Diverged
                 | ReplayDiffers(_) | Unhealthy(_) => Code::QUORATE_REPLICA_FAILED,
-                NotDiverged | InvalidAddress(_) | InvalidSession(_) | Privileged | Forbidden
-                | Undecodable | WrongType(_) => Code::QUORATE_INVALID,
+                NotDiverged | InvalidAddress(_) | InvalidSession(_) | Privileged | Undecodable
+                | WrongType(_) => Code::QUORATE_INVALID,
+                Forbidden => Code::QUORATE_FORBIDDEN,
                 Stopped => Code::QUORATE_STOPPED,
                 Members(_)
                 | NotMember(_)

@@ -6,7 +6,7 @@
 //! `quorate_stop` wait for the last call. All other arguments are borrowed from values that outlive
 //! the call.
 
-use crate::arguments::{required, string};
+use crate::arguments::{c_string, required, string};
 use crate::context::{Context, Ended, SessionInfo, SessionNames};
 use crate::error::Access::{self, Effects, NoEffects};
 use crate::error::{Error, Result, callback, fallible, fallible_with};
@@ -184,6 +184,20 @@ pub struct Machine {
             why: Ended,
         ) -> c_int,
     >,
+
+    /// Optional: returns 0 if a client may subscribe to `topic`. After any other result, its feed
+    /// fails with QUORATE_FORBIDDEN. `principal` is as in quorate_principal(), and may be NULL. It
+    /// is asked again after each MiB of events, and when the client reconnects.
+    ///
+    /// This runs on the threads that serve clients, concurrently with itself and with all other
+    /// callbacks. So it must not block, and must not read the replicated state without a lock.
+    pub check_subscription: Option<
+        unsafe extern "C" fn(
+            state: *mut c_void,
+            principal: *const c_char,
+            topic: *const c_char,
+        ) -> c_int,
+    >,
 }
 
 impl Machine {
@@ -194,7 +208,11 @@ impl Machine {
     unsafe fn read(machine: *const Self) -> Result<Self> {
         // SAFETY: the table begins with its size in every version of the header.
         let size = *required(unsafe { machine.cast::<usize>().as_ref() }, "machine")?;
-        let earlier_sizes = [offset_of!(Self, application_name), offset_of!(Self, session_opened)];
+        let earlier_sizes = [
+            offset_of!(Self, application_name),
+            offset_of!(Self, session_opened),
+            offset_of!(Self, check_subscription),
+        ];
         if size != size_of::<Self>() && !earlier_sizes.contains(&size) {
             return Err(Error::invalid(
                 "the state machine's `size` field is wrong: set it to sizeof(quorate_machine), and \
@@ -265,7 +283,8 @@ impl Machine {
     }
 }
 
-/// Starts a replica. `in_use` is dropped once no callback can run any more.
+/// Starts a replica. `in_use` is dropped once no callback can run any more. Keep the callbacks
+/// until the replica has stopped, because it checks subscriptions even if its state machine fails.
 ///
 /// # Safety
 /// `machine` is NULL, or points to a table that is as long as its `size` says, and that meets the
@@ -274,12 +293,19 @@ pub(crate) unsafe fn start(
     builder: Builder,
     machine: *const Machine,
     in_use: mpsc::Sender<()>,
-) -> Result<quorate::Replica> {
+) -> Result<(quorate::Replica, Arc<Callbacks>)> {
     // SAFETY: the caller has the same obligation.
-    Ok(match unsafe { load(machine, in_use) }? {
+    let (loaded, callbacks) = unsafe { load_with_callbacks(machine, in_use) }?;
+    // Queues keep the filter beyond `quorate_stop`, which waits for the last strong reference.
+    let weak = Arc::downgrade(&callbacks);
+    let builder = builder.allow_subscriptions(move |principal, topic| {
+        weak.upgrade().is_some_and(|it| it.allows_subscription(principal, topic))
+    });
+    let replica = match loaded {
         Loaded::InMemory(machine) => builder.start(machine)?,
         Loaded::OnDisk(machine) => builder.start(machine)?,
-    })
+    };
+    Ok((replica, callbacks))
 }
 
 pub(crate) enum Loaded {
@@ -293,6 +319,16 @@ pub(crate) enum Loaded {
 /// As for [`start`].
 pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> Result<Loaded> {
     // SAFETY: the caller has the same obligation.
+    Ok(unsafe { load_with_callbacks(machine, in_use) }?.0)
+}
+
+/// # Safety
+/// As for [`start`].
+unsafe fn load_with_callbacks(
+    machine: *const Machine,
+    in_use: mpsc::Sender<()>,
+) -> Result<(Loaded, Arc<Callbacks>)> {
+    // SAFETY: the caller has the same obligation.
     let table = unsafe { Machine::read(machine) }?;
     let is_on_disk = table.check()?;
     let kind = if is_on_disk { MachineKind::DurableC } else { MachineKind::C };
@@ -302,7 +338,8 @@ pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> 
     let callbacks =
         Arc::new(Callbacks { table, installing: Mutex::new(()), progress, _in_use: in_use });
     if !is_on_disk {
-        return Ok(Loaded::InMemory(Identified { machine: InMemory { callbacks }, identity }));
+        let machine = InMemory { callbacks: Arc::clone(&callbacks) };
+        return Ok((Loaded::InMemory(Identified { machine, identity }), callbacks));
     }
     // SAFETY: the field is a string or NULL.
     let scratch = unsafe { string(table.scratch_directory, "scratch_directory") }?;
@@ -310,8 +347,8 @@ pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> 
         Error::file(&format!("cannot create the `scratch_directory` {scratch}"), error)
     })?;
     let progress = Arc::clone(&callbacks.progress);
-    let machine = Durable::new(OnDisk { callbacks, scratch });
-    Ok(Loaded::OnDisk(machine.with_progress(progress).with_identity(identity)))
+    let machine = Durable::new(OnDisk { callbacks: Arc::clone(&callbacks), scratch });
+    Ok((Loaded::OnDisk(machine.with_progress(progress).with_identity(identity)), callbacks))
 }
 
 /// A state machine that is known by its table's names, and not by our Rust type.
@@ -336,7 +373,7 @@ impl AnyStateMachine for Identified {
 }
 
 /// A validated callback table. Everything that can call into it holds a reference.
-struct Callbacks {
+pub(crate) struct Callbacks {
     table: Machine,
     /// Keeps `sync` from running while `install` replaces the database.
     installing: Mutex<()>,
@@ -348,8 +385,8 @@ struct Callbacks {
 // SAFETY: the table's contract allows calls on any thread.
 unsafe impl Send for Callbacks {}
 // SAFETY: the replica calls its state machine on one thread at a time. Other threads call only
-// `sync`, and `save`, `snapshot` and `release` on a frozen view, which are documented as
-// concurrent.
+// `sync`, `check_subscription`, and `save`, `snapshot` and `release` on a frozen view, which are
+// documented as concurrent.
 unsafe impl Sync for Callbacks {}
 
 fn checked<F>(callback: Option<F>) -> F {
@@ -361,6 +398,14 @@ type Execute =
 type Notify = unsafe extern "C" fn(*mut c_void, &Context) -> c_int;
 
 impl Callbacks {
+    fn allows_subscription(&self, principal: Option<&str>, topic: &str) -> bool {
+        let Some(check) = self.table.check_subscription else { return true };
+        let (principal, topic) = (principal.map(c_string), c_string(topic));
+        let principal = principal.as_ref().map_or(std::ptr::null(), |it| it.as_ptr());
+        // SAFETY: the table's contract.
+        callback(|| unsafe { check(self.table.state, principal, topic.as_ptr()) }) == 0
+    }
+
     #[inline]
     fn execute(
         &self,

@@ -2,14 +2,14 @@
 
 use crate::arguments::{c_string, output, required, string};
 use crate::error::{Code, Error, entry, free, reject_in_callback, unless_inherited};
-use crate::machine::{self, Machine};
+use crate::machine::{self, Callbacks, Machine};
 use crate::options::Options;
 use quorate::Handle;
 use quorate_ffi::thread::CpuMask;
 use std::ffi::{CString, c_char};
 use std::fs::File;
 use std::mem::MaybeUninit;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 /// A running replica.
 pub struct Replica {
@@ -17,6 +17,8 @@ pub struct Replica {
     pub(crate) cpus: CpuMask,
     /// The ID of the process that has created it.
     process: u32,
+    /// See [`machine::start`].
+    _callbacks: Arc<Callbacks>,
     /// Dropped after the replica has stopped.
     _last_callback: LastCallback,
 }
@@ -46,9 +48,9 @@ pub unsafe extern "C" fn quorate_start(
         let (in_use, released) = mpsc::channel();
         let _last_callback = LastCallback(released);
         // SAFETY: the caller passes a table as the header describes it, or NULL.
-        let running = unsafe { machine::start(builder, machine, in_use) }?;
+        let (running, _callbacks) = unsafe { machine::start(builder, machine, in_use) }?;
         let (cpus, process) = (CpuMask::current(), std::process::id());
-        *replica = Some(Box::new(Replica { running, cpus, process, _last_callback }));
+        *replica = Some(Box::new(Replica { running, cpus, process, _callbacks, _last_callback }));
         Ok(())
     })
 }

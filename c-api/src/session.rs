@@ -2,7 +2,7 @@
 
 use crate::arguments::{bytes, output, required, string};
 use crate::context::Ended;
-use crate::error::{Code, Error, Result, entry, free, reject_in_callback};
+use crate::error::{Code, Error, Result, entry, free, reject_in_callback, unless_inherited};
 use crate::queue::{Queue, Request};
 use crate::requests::{submit_to_any, with_value};
 use quorate::{Failure, Reason};
@@ -11,7 +11,7 @@ use std::mem::MaybeUninit;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{self, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A stream of commands that the state machine knows by name.
 ///
@@ -23,6 +23,8 @@ use std::time::Duration;
 pub struct Session {
     /// `None` if a command was refused before the session was open, so that it must never open.
     opened: Arc<OnceLock<Option<quorate::Session>>>,
+    /// The ID of the process that has created it.
+    process: u32,
 }
 
 fn not_open() -> Error {
@@ -66,7 +68,7 @@ pub unsafe extern "C" fn quorate_session_open(
         // SAFETY: the caller passes a string or NULL.
         let name = unsafe { string(name, "name") }?;
         let opened = Arc::<OnceLock<_>>::default();
-        let handle = Box::new(Session { opened: Arc::clone(&opened) });
+        let handle = Box::new(Session { opened: Arc::clone(&opened), process: std::process::id() });
         required(queue, "queue")?.submit(user_data, |endpoint| {
             let opening = endpoint.client()?.open_session(name, Duration::from_millis(ttl_ms));
             let open = async move {
@@ -159,8 +161,8 @@ pub extern "C" fn quorate_session_await_room(
 /// Completes when the client learns that the session has ended, or stops renewing it, and never
 /// times out. `value` is a quorate_ended.
 ///
-/// A client that cannot reach the cluster learns nothing, although its session may have expired. To
-/// protect another system from such a client, have that system check the session's ID.
+/// A client that cannot reach the cluster learns nothing, although its session may have expired. So
+/// the holder of a lock should use quorate_session_await_doubt() instead.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_session_await_end(
     queue: Option<&Queue>,
@@ -168,6 +170,33 @@ pub extern "C" fn quorate_session_await_end(
     user_data: u64,
 ) -> Code {
     submit(queue, session, user_data, |it| with_value(it.ended(), |why| Ended::from(why) as u64))
+}
+
+/// Returns for how many more milliseconds the session cannot expire. Each confirmed renewal extends
+/// that time. It is 0 if the session is in doubt, is known to have ended, or was never opened.
+///
+/// A session can still be fenced or revoked sooner. Your process can also pause right after this
+/// call, so have other systems check the session's ID.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_session_certain_for_ms(session: Option<&Session>) -> u64 {
+    let Ok(session) = opened(session) else { return 0 };
+    let left = session.certain_until().saturating_duration_since(Instant::now());
+    left.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+/// Completes once quorate_session_certain_for_ms() has run out: before the session can expire, or
+/// when the client learns of its end. Stop acting as the holder of its locks then. It never times
+/// out.
+///
+/// The client keeps trying, and an outage expires no session. So this one may well be certain again
+/// later, and you can call this again.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_session_await_doubt(
+    queue: Option<&Queue>,
+    session: Option<&Session>,
+    user_data: u64,
+) -> Code {
+    submit(queue, session, user_data, |session| with_value(session.in_doubt(), |()| 0))
 }
 
 /// Ends the session after its outstanding commands. This completes when the state machine has been
@@ -185,5 +214,5 @@ pub extern "C" fn quorate_session_close(
 /// Frees the handle, and closes the session in the background, after its outstanding commands.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_session_free(session: Option<Box<Session>>) {
-    free(session);
+    free(session.and_then(|session| unless_inherited(session, |it| it.process)));
 }

@@ -28,6 +28,8 @@ static int apply(void *state, const quorate_context *context, const void *comman
     case 'w':
         if (!session) return 0;
         const char *who = session->principal ? session->principal : session->name;
+        REQUIRE(session->principal ? !strcmp(quorate_principal(context), who)
+                                   : !quorate_principal(context));
         return quorate_write(reply, who, strlen(who));
     }
     return save(state, reply, 0);
@@ -39,6 +41,8 @@ static int query(void *state, const quorate_context *context, const void *text, 
     INVALID(quorate_keep_session(context, "lease", 50));
     INVALID(quorate_end_session(context, "lease"));
     REQUIRE(quorate_command_session(context) == NULL);
+    const char *who = quorate_principal(context);
+    if (size) return who ? quorate_write(reply, who, strlen(who)) : 0;
     return save(state, reply, 0);
 }
 
@@ -54,11 +58,16 @@ static int session_opened(void *state, const quorate_context *context,
     return session_ended(state, context, session, 0);
 }
 
+static int check_subscription(void *state, const char *principal, const char *topic) {
+    (void)state;
+    return strcmp(topic, "private") == 0 && !(principal && strcmp(principal, "replica") == 0);
+}
+
 static void start(quorate_options *options, quorate_replica **started) {
     static uint64_t states[8], next;
     quorate_machine machine = {.size = sizeof machine, .state = &states[next++], .apply = apply,
         .query = query, .save = save, .restore = restore, .session_opened = session_opened,
-        .session_ended = session_ended};
+        .session_ended = session_ended, .check_subscription = check_subscription};
     OK(quorate_options_set(options, "request_timeout", "60s"));
     OK(quorate_start(options, &machine, started));
     quorate_options_free(options);
@@ -162,6 +171,10 @@ static void bad_arguments_are_errors(quorate_queue *remote) {
     INVALID(quorate_position_parse("812.3", &position));
     INVALID(quorate_position_format(position, (char[4]){0}, 4));
     INVALID(quorate_emit(&(quorate_context){0}, "echo", "", 0));
+    INVALID(quorate_client_last_error(NULL));
+    INVALID(quorate_session_await_doubt(remote, NULL, 0));
+    REQUIRE(!quorate_client_is_connected(NULL) && !quorate_session_certain_for_ms(NULL));
+    REQUIRE(!quorate_principal(NULL) && !quorate_principal(&(quorate_context){0}));
     quorate_client_free(NULL), quorate_session_free(NULL), quorate_feed_free(NULL);
 }
 
@@ -190,6 +203,45 @@ static void a_wrong_secret_fails(void) {
     OK(quorate_subscribe(queue, "echo", (quorate_position){{0}}, &feed));
     REQUIRE(quorate_feed_poll(feed, &event, 1, -1, &count) == QUORATE_UNAVAILABLE);
     quorate_feed_free(feed), quorate_queue_free(queue);
+}
+
+// What the first poll of a feed of the topic "private" returns. It has an event once a session of
+// that name has been opened.
+static quorate_code poll_private(quorate_queue *queue) {
+    quorate_feed *feed;
+    quorate_feed_event event;
+    size_t count;
+    OK(quorate_subscribe(queue, "private", (quorate_position){{0}}, &feed));
+    quorate_code code = quorate_feed_poll(feed, &event, 1, -1, &count);
+    quorate_feed_free(feed);
+    return code;
+}
+
+static void an_anonymous_client_is_restricted(quorate_queue *queue) {
+    REQUIRE(is_reply(AWAIT(queue, quorate_query, "who", 3, 0), ""));
+    REQUIRE(poll_private(queue) == QUORATE_FORBIDDEN);
+}
+
+// This stops the replica.
+static void a_cut_off_holder_is_told(void) {
+    quorate_client_options *options = with_secret(SECRET);
+    OK(quorate_client_options_set(options, "timeout", "3s"));
+    quorate_client *client;
+    quorate_queue *queue;
+    quorate_session *session;
+    OK(quorate_connect(options, &client));
+    OK(quorate_client_queue_new(client, &queue));
+    OK(AWAIT(queue, quorate_session_open, "holder", 2000, 0, &session).code);
+    uint64_t certain_ms = quorate_session_certain_for_ms(session);
+    REQUIRE(certain_ms > 0 && certain_ms <= 2000 && quorate_client_is_connected(client));
+    OK(quorate_client_last_error(client));
+
+    stop();
+    OK(AWAIT(queue, quorate_session_await_doubt, session, 0).code);
+    REQUIRE(quorate_session_certain_for_ms(session) == 0 && !quorate_client_is_connected(client));
+    REQUIRE(quorate_client_last_error(client) == QUORATE_UNAVAILABLE && *quorate_last_error());
+    quorate_client_options_free(options), quorate_session_free(session);
+    quorate_client_free(client), quorate_queue_free(queue);
 }
 
 static void a_session_outgrows_its_queue(quorate_queue *queue) {
@@ -370,8 +422,10 @@ static void a_certificate_names_the_principal(void) {
     create_cluster(options);
     for (int i = 0; i < 2; i++) {
         quorate_queue *queue = connect_with(clients[i]);
-        quorate_session *session = open_session(queue, "any name");
+        quorate_session *session = open_session(queue, "private");
         REQUIRE(is_reply(AWAIT(queue, quorate_session_propose, session, "who", 3, 0), "replica"));
+        REQUIRE(is_reply(AWAIT(queue, quorate_query, "who", 3, 0), "replica"));
+        OK(poll_private(queue));
         quorate_session_free(session), quorate_queue_free(queue);
     }
     stop();
@@ -411,6 +465,7 @@ int main(void) {
     bad_arguments_are_errors(remote);
     outcomes_have_slots(local), outcomes_have_slots(remote);
     a_wrong_secret_fails();
+    an_anonymous_client_is_restricted(remote);
     a_session_outgrows_its_queue(remote);
     a_name_fences(remote);
     a_refused_command_leaves_no_gap(remote);
@@ -422,7 +477,7 @@ int main(void) {
     freeing_a_client_loses_no_command();
     a_client_upgrades_to_shared_memory();
     quorate_queue_free(remote);
-    stop();
+    a_cut_off_holder_is_told();
 
     a_certificate_names_the_principal();
     a_rejection_overtakes_older_commands();

@@ -100,9 +100,18 @@ static void backup_path_survives_chdir(void) {
 static void forked_child_frees_nothing(void) {
     quorate_client *client;
     OK(quorate_connect_local(replica, &client));
+    quorate_queue *requests;
+    quorate_session *session;
+    OK(quorate_client_queue_new(client, &requests));
+    OK(await(requests, quorate_session_open(requests, "parent", 60000, 0, &session)).code);
+    quorate_queue_free(requests);
+    // The session is now the last handle of its client, so freeing it would wait for a thread.
+    quorate_client_free(client);
+    OK(quorate_connect_local(replica, &client));
     pid_t child = fork();
     if (child == 0) {
         alarm(20);
+        quorate_session_free(session);
         quorate_client_free(client);
         quorate_queue_free(queue);
         _exit(quorate_stop(replica));
@@ -110,7 +119,8 @@ static void forked_child_frees_nothing(void) {
     int status;
     REQUIRE(waitpid(child, &status, 0) == child && status == 0);
     OK(await(queue, quorate_propose(queue, NULL, 0, 0)).code);
-    quorate_client_free(client);
+    OK(await(queue, quorate_session_propose(queue, session, NULL, 0, 0)).code);
+    quorate_session_free(session), quorate_client_free(client);
 }
 
 static void restart_despite_forked_child(void) {

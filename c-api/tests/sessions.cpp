@@ -13,6 +13,7 @@ struct Reporter : quorate::OnDisk {
 
     std::string apply(const quorate::Context &at, std::string_view command) override {
         assert(quorate::time_ns(at) / 1'000'000 == at.time_ms);
+        assert(!quorate::principal(at));
         std::string name = quorate::command_session(at)->name;
         quorate::emit_event(at, "calls", name + " says " + std::string(command));
         if (command == "keep") quorate::keep_session(at, "lease", 60s);
@@ -31,6 +32,10 @@ struct Reporter : quorate::OnDisk {
         std::string how = why == QUORATE_ENDED_CLOSED ? " closed" : " revoked";
         quorate::emit_event(at, "calls", it.name + how);
     }
+    bool allows_subscription(const char *, std::string_view topic) const override {
+        if (topic == "broken") throw std::runtime_error("no rules");
+        return topic == "calls";
+    }
 
     std::string scratch_directory() const override { return "scratch"; }
     void commit(std::string_view position) override { committed = position; }
@@ -47,6 +52,7 @@ static std::string a_session_is_reported(const quorate::Replica &replica) {
     quorate::Session session(client, "ada", 60s);
     quorate::Feed feed(queue, "calls", quorate_position_after(session.slot()));
     assert(session.id() > 0 && session.has_room());
+    assert(client.is_connected() && !client.last_error() && session.certain_for() > 0s);
     for (auto command : {"keep", "end"}) {
         session.propose(queue, command);
         assert(quorate::reply(queue.wait()) == "ada");
@@ -55,6 +61,9 @@ static std::string a_session_is_reported(const quorate::Replica &replica) {
     quorate::reply(queue.wait());
     session.await_end(queue);
     assert(queue.wait().value == QUORATE_ENDED_CLOSED);
+    session.await_doubt(queue);
+    quorate::reply(queue.wait());
+    assert(session.certain_for() == 0s);
 
     for (auto call : {"ada opened", "ada says keep", "lease opened", "ada says end"}) {
         assert(feed.wait().payload == call);
@@ -81,6 +90,18 @@ static void bad_topics_are_refused(const quorate::Queue &queue) {
     }
 }
 
+static void other_topics_are_forbidden(const quorate::Replica &replica) {
+    quorate::Queue queue{quorate::Client(replica)};
+    for (auto topic : {"private", "broken"}) {
+        try {
+            quorate::Feed(queue, topic, quorate::Position{}).wait();
+            assert(false);
+        } catch (const quorate::Error &error) {
+            assert(error.code == QUORATE_FORBIDDEN);
+        }
+    }
+}
+
 int main() {
     quorate::Options options(1);
     options.add_member(1, "127.0.0.1:0").set("directory", "log").set("request_timeout", "60s");
@@ -93,6 +114,7 @@ int main() {
         quorate::reply(queue.wait());
         a_query_cannot_emit(queue);
         bad_topics_are_refused(queue);
+        other_topics_are_forbidden(replica);
         stored = a_session_is_reported(replica);
     }
 
