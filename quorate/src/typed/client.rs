@@ -43,6 +43,26 @@ impl<M: TypedStateMachine> TypedClient<M> {
         Self { requests, machine: PhantomData }
     }
 
+    /// See [`crate::Client::is_connected`]. A handle is connected until its replica stops.
+    #[cfg(feature = "client")]
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        match &self.requests {
+            Requests::Local(handle) => !handle.is_stopped(),
+            Requests::Remote { commands, .. } => commands.is_connected(),
+        }
+    }
+
+    /// See [`crate::Client::last_error`]. A handle has none.
+    #[cfg(feature = "client")]
+    #[must_use]
+    pub fn last_error(&self) -> Option<Reason> {
+        match &self.requests {
+            Requests::Local(_) => None,
+            Requests::Remote { commands, .. } => commands.last_error(),
+        }
+    }
+
     /// Executes a command. The returned future resolves to the reply once the command has been
     /// committed and applied.
     #[must_use]
