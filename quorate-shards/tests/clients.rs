@@ -86,3 +86,14 @@ fn a_client_for_the_wrong_shard_gets_the_reason() {
         until(expected, || rejection(options.clone()).contains(expected));
     }
 }
+
+#[test]
+fn shards_share_the_subscription_filter() {
+    let builder = builder(1, &loopback_addresses(1)).allow_subscriptions(|_, _| false);
+    let host = Host::start(builder).unwrap();
+    host.open(7, Counter::default()).inspect(quorate_rig::init).unwrap();
+    let client =
+        Client::with_options(options(&[host.clients_address().unwrap()], Some(7))).unwrap();
+    let refusal = client.subscribe_to("any", quorate::Position::START).wait();
+    assert_eq!(refusal, Err(Failure::Rejected(quorate::Reason::Forbidden)));
+}

@@ -1,5 +1,6 @@
 //! Tests the admin port. `server/tests/process_library.rs` tests the commands that use it.
 
+use crate::venue::block_on;
 use quorate::admin::{self, Error, Reply, Request};
 use quorate::members::MemberChange;
 use quorate::options::StorageBackend;
@@ -29,10 +30,6 @@ fn start(count: u16) -> Vec<Replica> {
         builder.admin(port, OF_OPERATORS).start(Counter::default()).unwrap()
     };
     (1..).zip(ports).map(start).collect()
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 fn call(address: SocketAddr, secret: &str, request: &Request) -> io::Result<Result<Reply, Error>> {

@@ -86,3 +86,26 @@ fn client_secret_hides_commands_from_a_relay() {
     let seen = seen.lock().unwrap();
     assert!(seen.len() > CANARY.len() && !seen.windows(CANARY.len()).any(|it| it == CANARY));
 }
+
+#[cfg(feature = "config")]
+#[test]
+fn running_client_follows_a_rotation() {
+    let (venue, file) = (crate::venue::Venue::new(1), tempfile::NamedTempFile::new().unwrap());
+    let start = |secret| start(venue.builder(1).client_secret(secret)).1;
+    std::fs::write(&file, OLD).unwrap();
+    let mut options = venue.options();
+    options.read_secret(&file).unwrap();
+    let replica = start(OLD);
+    let client = Client::with_options(options).unwrap();
+    client.propose(b"+").wait().unwrap();
+    assert!(client.is_connected());
+
+    drop(replica);
+    let _replica = start(NEW);
+    let is_refused = || client.last_error().is_some_and(|it| it.to_string().contains("secret"));
+    quorate_rig::until("a refusal", is_refused);
+    assert!(!client.is_connected());
+
+    std::fs::write(&file, NEW).unwrap();
+    client.propose(b"+").wait().unwrap();
+}

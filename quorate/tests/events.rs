@@ -2,7 +2,7 @@
 
 use crate::venue::{Reporter, Venue, first, leader, take};
 use quorate::{Consistency, Failure, Position, Reason};
-use quorate_rig::TIMEOUT;
+use quorate_rig::{TIMEOUT, until};
 use std::time::Duration;
 
 fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
@@ -131,4 +131,34 @@ fn local_feed_ends_with_its_replica() {
     let reader = std::thread::spawn(move || feed.wait());
     drop(replicas);
     assert_eq!(reader.join().unwrap(), Err(Failure::Rejected(Reason::Stopped)));
+}
+
+#[test]
+fn status_counts_local_and_remote_feeds() {
+    let venue = Venue::new(1);
+    let replicas = venue.start_all();
+    let (handle, client) = (replicas[0].handle(), venue.client());
+    let (_, slot) = handle.propose(b"one").with_slot().wait().unwrap();
+    let mut remote = client.subscribe_to("commands", Position::START);
+    let local = handle.subscribe_to("quiet", Position::START);
+    take(&mut remote, 1);
+    until("two feeds", || handle.status().events.feeds == 2);
+    until("the event", || handle.status().events.oldest_slot == slot);
+    assert!(handle.status().events.retained_bytes > 0);
+
+    drop((local, remote));
+    until("no feed", || handle.status().events.feeds == 0);
+}
+
+#[test]
+fn application_refuses_a_subscription() {
+    let venue = Venue::new(1);
+    let builder = venue.builder(1).allow_subscriptions(|_, topic| topic == "commands");
+    let _replica = builder.start(Reporter(1)).inspect(crate::init).unwrap();
+    let client = venue.client();
+    client.propose(b"one").wait().unwrap();
+
+    let refusal = client.subscribe_to("sessions", Position::START).wait_timeout(TIMEOUT);
+    assert_eq!(refusal, Err(Failure::Rejected(Reason::Forbidden)));
+    assert_eq!(take(&mut client.subscribe_to("commands", Position::START), 1), ["one"]);
 }

@@ -1,6 +1,6 @@
 //! Tests named sessions.
 
-use crate::venue::{Reporter, Venue, first, leader};
+use crate::venue::{Reporter, Venue, block_on, first, leader};
 use quorate::session::Ended;
 use quorate::{Client, Failure, Position, Reason};
 use quorate_rig::{TIMEOUT, until};
@@ -140,6 +140,66 @@ fn revoked_session_applies_nothing_more() {
 
     replicas[0].handle().propose(b"last").wait().unwrap();
     assert_eq!(first(&replicas[0], "commands", 2), ["a: end a", "last"]);
+}
+
+#[test]
+fn sessions_are_listed_by_name() {
+    let venue = Venue::new(1);
+    let replicas = venue.start_all();
+    let handle = replicas[0].handle();
+    let session = venue.client().open_session("b", TIMEOUT).wait().unwrap();
+    handle.propose(b"lease a").wait().unwrap();
+
+    let list = |after| handle.sessions(after).wait().unwrap();
+    let [a, b] = &list("")[..] else { panic!("{:?}", list("")) };
+    assert_eq!((&*a.name, a.is_kept, &*b.name, b.is_kept), ("a", true, "b", false));
+    assert_eq!((b.id, b.ttl_ms), (session.id(), TIMEOUT.as_millis() as u64));
+    assert_eq!((list("a").len(), list("b").len()), (1, 0));
+}
+
+#[test]
+fn operator_revokes_through_a_follower() {
+    let venue = Venue::new(3);
+    let replicas = venue.start_all();
+    let session = venue.client().open_session("a", 3 * SECOND).wait().unwrap();
+    let follower = replicas[(leader(&replicas) + 1) % 3].handle();
+    follower.barrier().wait().unwrap();
+
+    block_on(follower.end_session(&follower.sessions("").wait().unwrap()[0])).unwrap();
+    assert_eq!(follower.sessions("").wait(), Ok(Vec::new()));
+    assert_eq!(session.ended().wait(), Ok(Ended::Revoked));
+    assert_eq!(first(&replicas[0], "sessions", 2), ["a opened", "a Revoked"]);
+}
+
+#[test]
+fn operator_spares_a_successor() {
+    let venue = Venue::new(1);
+    let replicas = venue.start_all();
+    let (handle, client) = (replicas[0].handle(), venue.client());
+    let _old = client.open_session("a", TIMEOUT).wait().unwrap();
+    let listed = handle.sessions("").wait().unwrap();
+    let new = client.open_session("a", TIMEOUT).wait().unwrap();
+
+    block_on(handle.end_session(&listed[0])).unwrap();
+    new.propose(b"still open").wait().unwrap();
+}
+
+#[test]
+fn replayed_expiry_is_not_counted() {
+    let venue = Venue::new(1);
+    // Without a last checkpoint, the restart replays the log.
+    let builder = venue.builder(1).adjust(|options| options.stop_timeout = Duration::ZERO);
+    let replica = builder.start(Reporter(1)).inspect(crate::init).unwrap();
+    replica.handle().propose(b"lease long").wait().unwrap();
+    replica.handle().propose(b"keep short").wait().unwrap();
+    until("an expiry", || replica.metrics().contains("\nquorate_sessions_expired_total 1\n"));
+    assert!(replica.metrics().contains("\nquorate_sessions_open 1\n"));
+    drop(replica);
+
+    let replicas = venue.start_all();
+    until("the replay", || replicas[0].status().counters.commands_applied >= 2);
+    let status = replicas[0].status();
+    assert_eq!((status.open_sessions, status.counters.sessions_expired), (1, 0));
 }
 
 #[test]

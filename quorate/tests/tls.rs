@@ -2,10 +2,12 @@
 
 mod saved_forms;
 
+use crate::venue::{Reporter, Venue};
 use quorate::options::StorageBackend;
 use quorate::status::Problem;
 use quorate::tls::{ClientTls, Tls, TlsFiles};
 use quorate::{Builder, BytesMut, Client, ClientOptions, Context, Replica, StateMachine};
+use quorate::{Consistency, Failure, Position, Reason};
 use quorate_rig::{TIMEOUT, loopback_addresses, until};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
@@ -205,7 +207,7 @@ fn session_has_the_certificates_name() {
     let ca = authority("ca");
     let own = Volume::new(issue(&ca, "127.0.0.1", now() + YEAR), &ca.pem());
     let builder = builder(1, &["127.0.0.1:0".into()]).clients("127.0.0.1:0").tls(own.tls());
-    let replica = builder.start(crate::venue::Reporter(1)).inspect(crate::init).unwrap();
+    let replica = builder.start(Reporter(1)).inspect(crate::init).unwrap();
 
     let open = |common_name: Option<&str>, dns_names: &[&str]| {
         let dns_names = Vec::from_iter(dns_names.iter().map(ToString::to_string));
@@ -221,12 +223,56 @@ fn session_has_the_certificates_name() {
         client.propose(b"needs no name").wait().unwrap();
 
         let before = quorate::Slot(client.open_session("a", TIMEOUT).wait()?.slot().0 - 1);
-        let mut feed = replica.handle().subscribe_to("sessions", quorate::Position::after(before));
+        let mut feed = replica.handle().subscribe_to("sessions", Position::after(before));
         let opened = crate::venue::take(&mut feed, 1).remove(0);
-        Ok::<_, quorate::Failure>(opened)
+        Ok::<_, Failure>(opened)
     };
     assert_eq!(open(Some("desk 7"), &["gateway.example"]).unwrap(), "a opened by desk 7");
     assert_eq!(open(None, &["gateway.example"]).unwrap(), "a opened by gateway.example");
     let refusal = open(None, &[]).unwrap_err();
-    assert!(matches!(refusal, quorate::Failure::Rejected(quorate::Reason::InvalidSession(_))));
+    assert!(matches!(refusal, Failure::Rejected(Reason::InvalidSession(_))));
+}
+
+/// A client of `replica` whose certificate has this common name.
+fn client_named(name: &str, ca: &Authority, replica: &Replica) -> Client {
+    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    params.distinguished_name.push(DnType::CommonName, name);
+    let identity = [params.signed_by(&key, ca).unwrap().pem(), key.serialize_pem()];
+    let volume = Volume::new(identity, &ca.pem());
+    let mut options = ClientOptions::new([replica.clients_address().unwrap().to_string()]);
+    options.timeout = TIMEOUT;
+    options.tls_files = Some(volume.client_tls());
+    Client::with_options(options).unwrap()
+}
+
+#[test]
+fn query_sees_its_callers_principal() {
+    let (ca, venue) = (authority("ca"), Venue::new(1));
+    let own = Volume::new(issue(&ca, "127.0.0.1", now() + YEAR), &ca.pem());
+    let builder = builder(1, &["127.0.0.1:0".into()]).clients("127.0.0.1:0").tls(own.tls());
+    let replica = builder.start(Reporter(1)).inspect(crate::init).unwrap();
+    let [ana, ben] = ["ana", "ben"].map(|name| client_named(name, &ca, &replica));
+    let _without_tls = venue.start_all();
+
+    for consistency in [Consistency::Linearizable, Consistency::Stale] {
+        let asked = [&ana, &ben, &venue.client()].map(|it| it.query(b"who", consistency).wait());
+        assert_eq!(asked.map(Result::unwrap), [r#"Some("ana")"#, r#"Some("ben")"#, "None"]);
+        assert_eq!(replica.handle().query(b"who", consistency).wait().unwrap(), "None");
+    }
+}
+
+#[test]
+fn subscription_depends_on_the_principal() {
+    let ca = authority("ca");
+    let own = Volume::new(issue(&ca, "127.0.0.1", now() + YEAR), &ca.pem());
+    let builder = builder(1, &["127.0.0.1:0".into()]).clients("127.0.0.1:0").tls(own.tls());
+    let builder = builder.allow_subscriptions(|principal, _| principal == Some("ana"));
+    let replica = builder.start(Reporter(1)).inspect(crate::init).unwrap();
+    replica.handle().propose(b"one").wait().unwrap();
+
+    let [ana, ben] = ["ana", "ben"].map(|name| {
+        let client = client_named(name, &ca, &replica);
+        client.subscribe_to("commands", Position::START).wait().map(|event| event.payload)
+    });
+    assert_eq!((ana, ben), (Ok("one".into()), Err(Failure::Rejected(Reason::Forbidden))));
 }

@@ -10,7 +10,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// Emits each command to the topic `commands`, and each change of a session to `sessions`. A
-/// command is answered with its slot and its time. A query is answered with the replica's ID.
+/// command is answered with its slot and its time. A query is answered with the replica's ID, or
+/// `who` with the caller's principal.
 pub(crate) struct Reporter(pub(crate) u16);
 
 impl StateMachine for Reporter {
@@ -29,6 +30,9 @@ impl StateMachine for Reporter {
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
+        if query == b"who" {
+            return reply.extend_from_slice(format!("{:?}", context.principal()).as_bytes());
+        }
         if query == b"emit" {
             context.emit("commands", query);
         }
@@ -119,4 +123,8 @@ pub(crate) fn take(feed: &mut Feed, count: usize) -> Vec<String> {
 #[track_caller]
 pub(crate) fn first(replica: &Replica, topic: &str, count: usize) -> Vec<String> {
     take(&mut replica.handle().subscribe_to(topic, Position::START), count)
+}
+
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
