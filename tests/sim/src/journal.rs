@@ -87,8 +87,8 @@ pub(crate) struct Journal {
     last_id: u64,
     /// By session ID: why it has ended.
     pub(crate) ends: BTreeMap<u64, Ended>,
-    /// The slot and the time to live of each session that has expired without a grace period.
-    expiries: Vec<(u64, u64)>,
+    /// The slot, the time to live and the longest silence of each expired session.
+    expiries: Vec<(u64, u64, u64)>,
     /// By leadership: two slots between which its barrier lies.
     pub(crate) barriers: BTreeMap<Ballot, (u64, u64)>,
     pub(crate) coverage: Coverage,
@@ -173,11 +173,11 @@ impl Journal {
         self.elapsed_ms.insert(slot, elapsed_ms + step_ms);
         let shortest_ms = self.open.values().map(|session| session.ttl_ms).min().unwrap_or(0);
         for session in self.open.values_mut() {
-            // A long step counts for two ticks at least, and otherwise for half of what is left.
-            session.silent_ms += step_ms.min(session.ttl_ms.max(GRACE_MS) / 2);
+            session.silent_ms += step_ms;
             if session.left_ms == Some(0) && step_ms > 0 {
                 return Err(format!("S21: {session:?} outlasts its grace period"));
             }
+            // Even a long step counts for two ticks.
             let counted_ms = step_ms.min(2 * (shortest_ms / 8).clamp(5, 250));
             session.left_ms = session.left_ms.map(|left_ms| left_ms.saturating_sub(counted_ms));
             if step_ms > session.ttl_ms && session.has_client {
@@ -250,9 +250,7 @@ impl Journal {
         self.ends.insert(info.id(), why);
         let is_true = match why {
             Ended::Expired => {
-                if session.silent_ms < session.ttl_ms + GRACE_MS {
-                    self.expiries.push((slot, session.ttl_ms.min(GRACE_MS)));
-                }
+                self.expiries.push((slot, session.ttl_ms, session.silent_ms));
                 self.coverage.observe(match session.has_client {
                     true => Scenario::ClientDies,
                     false => Scenario::KeptSession,
@@ -328,12 +326,13 @@ impl Journal {
 
     /// Checks that the sessions have had time to reconnect after an election (rule S21).
     pub(crate) fn check_elections(&self) -> Result<(), String> {
-        for (slot, ttl_ms) in &self.expiries {
+        for (slot, ttl_ms, silent_ms) in &self.expiries {
             let earlier = self.barriers.iter().filter(|(_, (_, last))| last < slot);
             for (ballot, (first, _)) in earlier {
                 let resumed_ms = self.elapsed_ms.range(*first..).next().map_or(0, |(_, ms)| *ms);
                 let after_ms = self.elapsed_ms[slot] - resumed_ms;
-                if after_ms < *ttl_ms {
+                // One that was overdue by then may have had its grace period.
+                if after_ms < GRACE_MS.min(*ttl_ms) && *silent_ms < after_ms + ttl_ms {
                     return Err(format!(
                         "S21: a session of {ttl_ms} ms expires in slot {slot}, {after_ms} ms after \
                          the election of {ballot}"

@@ -221,7 +221,11 @@ impl World {
         if end != Some(Ended::Expired) || std::mem::replace(&mut held.is_over, true) {
             return;
         }
-        if held.session.certain_until_nanos() > self.client_clock() {
+        // The client's clock is the slowest one, and certainty allows for a difference of 10%.
+        let rates = self.shape.rates.iter();
+        let is_exact =
+            rates.clone().min().zip(rates.max()).is_none_or(|(min, max)| 9 * max <= 10 * min);
+        if is_exact && held.session.certain_until_nanos() > self.client_clock() {
             self.fail(format!("S21: {:?} expires while its client is certain of it", held.info));
         }
         let is_excused = |at: u64| self.now - at <= 2 * shape.ttl_ms * MS;
