@@ -20,7 +20,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// A session is renewed this often per time to live, and a renewal is late after half of that
 /// interval. So there is time for several attempts.
 const RENEWALS_PER_TTL: u64 = 4;
-/// Renewals don't wait for each other, since their outcomes may be stuck behind a large reply.
+/// Renewals don't wait for each other, since their outcomes may be stuck behind a large reply or a
+/// slow command while the log's time goes on. This limits a cohort's on the main connection.
 const IN_FLIGHT_MAX: usize = 64;
 /// How often we ask whether the sessions whose end someone awaits are still open.
 const CHECK_INTERVAL: Nanos = Nanos::from_millis(1_000);
@@ -236,12 +237,7 @@ impl Renewals {
                 for address in
                     route.addresses().filter(|it| is_everywhere || *it == route.address())
                 {
-                    let is_ours =
-                        |it: &Errand| matches!(it, Errand::Renewal(it) if it.cohort == id);
-                    let side = sides.want(address, now);
-                    let Some(side) = side.filter(|side| !side.errands.values().any(is_ours)) else {
-                        continue;
-                    };
+                    let Some(side) = sides.want(address, now) else { continue };
                     let output = &mut Output::of_control(&mut side.unsent, last_id, now);
                     let message = cohort.send(self.nonce, output, &mut acknowledge);
                     let attempt = Attempt { cohort: id, joined: self.joined, sent_at: Some(now) };

@@ -3,6 +3,7 @@
 //! A renewal that is late goes through them, and so does the question of who leads. There is at most
 //! one to each replica, and only while the main connection is slow or down.
 
+use super::calls::IN_FLIGHT_MAX;
 use super::renewals::Attempt;
 use bytes::BytesMut;
 use quorate_consensus::{Nanos, NodeId};
@@ -44,7 +45,9 @@ impl Side {
     }
 
     pub(super) fn closes_at(&self) -> Option<Nanos> {
-        matches!(self.phase, Phase::Open(_)).then(|| self.active_at + SILENCE_MAX)
+        // The replica would read no further renewals from a full connection.
+        let patience = if self.errands.len() < IN_FLIGHT_MAX { SILENCE_MAX } else { Nanos(0) };
+        matches!(self.phase, Phase::Open(_)).then(|| self.active_at + patience)
     }
 }
 
