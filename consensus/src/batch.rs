@@ -300,8 +300,8 @@ impl<'a> OpenNamed<'a> {
     }
 }
 
-/// Ends a named session at an operator's request. It is sent in a [`CONTROL_SESSION`] group, and has
-/// no effect before [`PROTOCOL_ONE_GRACE`](crate::PROTOCOL_ONE_GRACE).
+/// Ends a named session at an operator's request. It is sent in a [`CONTROL_SESSION`] group, and
+/// has no effect before [`PROTOCOL_ONE_GRACE`](crate::PROTOCOL_ONE_GRACE).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EndSession<'a> {
     /// The session's visible ID, so that a late copy cannot end a successor.
@@ -579,7 +579,10 @@ impl SessionCommand {
     /// Encodes a [`CONTROL_SESSION`] group of several commands.
     pub fn encode_group(commands: impl Iterator<Item = Self>, out: &mut BytesMut) {
         let (mut items, mut count) = (BytesMut::new(), 0);
-        commands.inspect(|_| count += 1).for_each(|command| command.encode(&mut items));
+        for command in commands {
+            command.encode(&mut items);
+            count += 1;
+        }
         GroupHeader::new(CONTROL_SESSION, 0, count, items.len() as u32).encode(out);
         out.put_slice(&items);
     }

@@ -490,7 +490,8 @@ impl Calls {
         self.subscribers.retry_postponed();
 
         // Without a heartbeat, the client would time out and send everything to the next replica.
-        // It only knows that its socket took the request, and a long query would stall that one too.
+        // It only knows that its socket took the request, and a long query would stall that one
+        // too.
         let before = std::mem::replace(&mut ticks.received_bytes, large_bytes.unwrap_or(0));
         let is_receiving = large_bytes.is_some_and(|bytes| bytes != before);
         let is_querying = !self.queries.is_empty();

@@ -129,7 +129,7 @@ impl Port {
 
         place.set_login(true);
         // A side connection is no further client.
-        let _open = Some(traffic.on_accepted()).filter(|_| is_client);
+        let _open = is_client.then_some(traffic.on_accepted());
         // The shard is only looked up now, so that outsiders cannot find out which ones exist.
         let (stream, admission) = greeting.admit();
         place.serve(connection::serve(stream, admission, Arc::clone(&self.share))).await;

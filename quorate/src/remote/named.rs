@@ -1,5 +1,5 @@
-//! [`NamedSessions`] runs a client's named sessions. Each step only visits those that have something
-//! to do, so idle ones cost nothing but their [renewals](super::renewals).
+//! [`NamedSessions`] runs a client's named sessions. Each step only visits those that have
+//! something to do, so idle ones cost nothing but their [renewals](super::renewals).
 
 use super::batch::{Batch, Terms};
 use super::named_session::{NamedRequest, NamedSession};

@@ -63,9 +63,9 @@ pub struct ClientOptions {
     /// and [`Client::with_timeout`](crate::Client::with_timeout) overrides it.
     pub timeout: Duration,
     /// How long the oldest request may go unanswered, before the client fails over to the next
-    /// replica that it can reach. The default is 1.5 s. The timeout doubles with each such failover,
-    /// until a reply arrives in time. The client leaves sooner if another replica reports a new
-    /// leader. Connecting may take two thirds of this time, and at least a second.
+    /// replica that it can reach. The default is 1.5 s. The timeout doubles with each such
+    /// failover, until a reply arrives in time. The client leaves sooner if another replica reports
+    /// a new leader. Connecting may take two thirds of this time, and at least a second.
     pub response_timeout: Duration,
     /// How long a session may go without a command before the cluster closes it. The client then
     /// opens a new one automatically. A command that is retried after its session was closed has an

@@ -360,8 +360,8 @@ mod tests {
 
     const MS: fn(u64) -> Nanos = Nanos::from_millis;
 
-    /// A client that is connected to the second address. Each is the ID of its replica, and 0 is for
-    /// an unknown one.
+    /// A client that is connected to the second address. Each is the ID of its replica, and 0 is
+    /// for an unknown one.
     fn route(nodes: &[u16]) -> Route {
         let texts = nodes.iter().enumerate().map(|(index, _)| index.to_string());
         let mut route = Route::new(&ClientOptions::new(texts), 1);

@@ -156,8 +156,8 @@ impl Session {
     /// The time before which the session cannot expire. Each confirmed renewal moves it, and it is
     /// in the past once the client knows that the session has ended.
     ///
-    /// A session can still be fenced or revoked sooner. Your process can also pause right after this
-    /// call, so have other systems check the [ID](Session::id).
+    /// A session can still be fenced or revoked sooner. Your process can also pause right after
+    /// this call, so have other systems check the [ID](Session::id).
     #[must_use]
     pub fn certain_until(&self) -> Instant {
         self.client.instant(self.certain_until_nanos())

@@ -1,7 +1,7 @@
 //! [`Sides`], a client's connections for what must not wait behind its requests.
 //!
-//! A renewal that is late goes through them, and so does the question of who leads. There is at most
-//! one to each replica, and only while the main connection is slow or down.
+//! A renewal that is late goes through them, and so does the question of who leads. There is at
+//! most one to each replica, and only while the main connection is slow or down.
 
 use super::calls::IN_FLIGHT_MAX;
 use super::renewals::Attempt;

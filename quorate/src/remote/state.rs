@@ -271,8 +271,8 @@ impl ClientState {
 
         self.transmit(out, now);
         if self.waited >= self.response_timeout.get() && self.is_in_flight() {
-            // Back off, because we resend every request to the next replica, which would make a slow
-            // cluster even slower.
+            // Back off, because we resend every request to the next replica, which would make a
+            // slow cluster even slower.
             self.response_timeout.back_off();
             self.on_error(Reason::TimedOut);
             self.route.begin_search(now);

@@ -61,8 +61,8 @@ impl Place {
         place
     }
 
-    /// Records whether the client is logged in, or needs no login. Until it is, its socket's buffers
-    /// stay small, and it may be closed to make room for others.
+    /// Records whether the client is logged in, or needs no login. Until it is, its socket's
+    /// buffers stay small, and it may be closed to make room for others.
     #[inline]
     pub fn set_login(&self, is_logged_in: bool) {
         if self.0.flag.is_set() != is_logged_in {

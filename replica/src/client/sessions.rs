@@ -64,9 +64,9 @@ impl Wake for Bell {
 }
 
 impl Handle {
-    /// Lists up to 1,000 open named sessions, as of this replica's applied slot. They are ordered by
-    /// name, and start after the name `after`. Pass `""` first, and then the last name that you got,
-    /// until the list is empty.
+    /// Lists up to 1,000 open named sessions, as of this replica's applied slot. They are ordered
+    /// by name, and start after the name `after`. Pass `""` first, and then the last name that you
+    /// got, until the list is empty.
     #[must_use]
     pub fn sessions(&self, after: &str) -> Pending<Vec<OpenSession>> {
         self.operate(|reply| Operation::Sessions(TableRead::List { after: after.into(), reply }))
@@ -76,8 +76,8 @@ impl Handle {
     /// and returns once this replica has applied that. A later session of the same name stays open.
     ///
     /// # Errors
-    /// Fails like a command, and with [`crate::Reason::ProtocolTooOld`] until all replicas have been
-    /// upgraded. It is safe to retry.
+    /// Fails like a command, and with [`crate::Reason::ProtocolTooOld`] until all replicas have
+    /// been upgraded. It is safe to retry.
     pub async fn end_session(&self, session: &OpenSession) -> Result<(), Failure> {
         let bell = Arc::new(Bell(Notify::new()));
         let mut client = PortClient::new(Arc::clone(&bell).into(), None);

@@ -317,7 +317,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Nothing that the client of `info` has sent is still on its way to a replica, or waiting there.
+    /// Nothing that the client of `info` has sent is still on its way to a replica, or waiting
+    /// there.
     pub(crate) fn on_deserted(&mut self, info: &SessionInfo) {
         if let Some(session) = self.open.get_mut(info.name()).filter(|it| it.info == *info) {
             session.left_ms = Some(self.expected.ttl_ms + GRACE_MS + TRANSIT_MS);

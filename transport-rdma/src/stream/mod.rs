@@ -135,7 +135,8 @@ impl Stream {
         self.connection.lock().has_input()
     }
 
-    /// Like [`Stream::has_input`], but if there is none, the descriptor or the waker will signal it.
+    /// Like [`Stream::has_input`], but if there is none, the descriptor or the waker will signal
+    /// it.
     #[must_use]
     pub fn expect_input(&self) -> bool {
         self.connection.lock().expect_input()

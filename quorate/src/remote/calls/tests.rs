@@ -85,7 +85,7 @@ fn reply(messages: &[ReplicaMessage]) -> Result<&[u8], &Failure> {
 
 #[test]
 fn one_connection_carries_many_shards() {
-    let replicas = [b'a', b'b'].map(replica);
+    let replicas = (*b"ab").map(replica);
     let calls =
         &mut connect(&PortShare::new(Shards(replicas.iter().map(Replica::handle).collect()), None));
     let first = query(calls, first_id(1) + 1, 1);

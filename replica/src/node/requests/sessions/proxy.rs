@@ -51,8 +51,8 @@ impl PendingGroup {
 /// The pending groups of all remote sessions.
 #[derive(Debug)]
 pub(crate) struct SessionProxy {
-    /// Those of each session, by sequence number and then by arrival. An empty queue stays until the
-    /// next check, since its session usually sends more.
+    /// Those of each session, by sequence number and then by arrival. An empty queue stays until
+    /// the next check, since its session usually sends more.
     sessions: BTreeMap<u64, VecDeque<PendingGroup>>,
     /// The groups that are waiting to be sent to the leader.
     due: VecDeque<Key>,
