@@ -150,3 +150,15 @@ fn slow_reader_delays_no_other_client_and_receives_everything_after_it_closed_it
     slow.read_to_end(&mut replies).unwrap();
     assert_eq!(replies.len(), READS * (VALUE_BYTES + "$1048576\r\n\r\n".len()));
 }
+
+#[test]
+fn clients_that_close_right_after_connecting_are_noticed() {
+    let cluster = Cluster::start("early-close", "memory");
+    let address = cluster.address(cluster.leader());
+    for _ in 0..100 {
+        let mut client = connect(&address);
+        client.get_mut().write_all(b"PING\r\n").unwrap();
+        client.get_mut().shutdown(Shutdown::Write).unwrap();
+        assert_eq!(std::io::read_to_string(client).unwrap(), "+PONG\r\n");
+    }
+}

@@ -70,10 +70,19 @@ impl Wake for Signal {
     }
 }
 
+/// Whether `event` is the last one for a socket's input.
+pub(super) fn is_end(event: &mio::event::Event) -> bool {
+    event.is_read_closed() || event.is_error()
+}
+
 impl Signal {
+    pub(super) fn on_closed(&self) {
+        self.is_closed.store(true, Relaxed);
+    }
+
     pub(super) fn on_event(&self, event: &mio::event::Event) {
-        if event.is_read_closed() || event.is_error() {
-            self.is_closed.store(true, Relaxed);
+        if is_end(event) {
+            self.on_closed();
         } else if event.is_readable() {
             self.is_readable.store(true, Relaxed);
         }

@@ -1,9 +1,9 @@
 //! [`Scheduler`], which decides which of a loop's connections run next, and runs them.
 
-use super::loop_socket::Signal;
+use super::loop_socket::{Signal, is_end};
 use mio::{Events, Token};
 use quorate_replica::Mailbox;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -60,15 +60,29 @@ pub(super) struct Scheduler {
     #[cfg_attr(not(feature = "rdma"), expect(dead_code, reason = "only streams are polled"))]
     spin: Duration,
     changes: Vec<Change>,
+    /// The sockets whose peer has closed before their [`Change::Add`] arrived. That event is not
+    /// repeated. A key's next owner may inherit the mark, which only costs it some empty reads.
+    closed_early: BTreeSet<usize>,
 }
 
 impl Scheduler {
     /// An RDMA stream is polled for `spin` after each use, which saves an interrupt and a system
     /// call per message.
     pub(super) fn new(poll: mio::Poll, spin: Duration) -> Self {
-        let (slots, urgent, background, polled, changes) = Default::default();
+        let (slots, urgent, background, polled, changes, closed_early) = Default::default();
         let events = Events::with_capacity(EVENTS_MAX);
-        Self { poll, events, has_events: false, slots, urgent, background, polled, spin, changes }
+        Self {
+            poll,
+            events,
+            has_events: false,
+            slots,
+            urgent,
+            background,
+            polled,
+            spin,
+            changes,
+            closed_early,
+        }
     }
 
     /// Whether a connection is ready to run.
@@ -88,7 +102,10 @@ impl Scheduler {
         for event in &self.events {
             count += 1;
             let Token(key) = event.token();
-            let Some(Some(slot)) = self.slots.get_mut(key) else { continue };
+            let Some(Some(slot)) = self.slots.get_mut(key) else {
+                self.closed_early.extend(is_end(event).then_some(key));
+                continue;
+            };
             slot.signal.on_event(event);
             if event.is_readable() {
                 slot.urgency = URGENT_WAKE_UPS;
@@ -132,6 +149,9 @@ impl Scheduler {
     fn apply(&mut self, change: Change, free: &mut impl FnMut(usize)) {
         let key = match change {
             Change::Add(key, signal) => {
+                if self.closed_early.remove(&key) {
+                    signal.on_closed();
+                }
                 self.slots.resize_with(self.slots.len().max(key + 1), || None);
                 self.slots[key] = Some(Slot::new(signal));
                 key
