@@ -64,6 +64,12 @@ fn list(cluster: &Cluster, address: &str) -> Result<Vec<Listed>> {
     }
 }
 
+/// Escapes `name` so that no other looks the same in a table.
+fn show(name: &str) -> String {
+    let shown = escape(&name.replace('\\', r"\\"));
+    shown.strip_suffix(' ').map_or(shown.clone(), |rest| format!(r"{rest}\u{{20}}"))
+}
+
 fn table(all: &[Listed]) -> String {
     if all.is_empty() {
         return "no session is open\n".into();
@@ -72,7 +78,7 @@ fn table(all: &[Listed]) -> String {
     let mut rows = vec![["name", "id", "principal", "ttl", "renewed", "kept"].map(String::from)];
     rows.extend(all.iter().map(|Listed { session, since_renewal_ms }| {
         [
-            escape(&session.name),
+            show(&session.name),
             session.id.to_string(),
             or_dash(session.principal.as_deref().map(escape)),
             seconds(session.ttl_ms),
@@ -92,12 +98,12 @@ fn table(all: &[Listed]) -> String {
 fn end(cluster: &Cluster, address: &str, typed: &str) -> Result<()> {
     // The table escapes control characters, some of which no shell can pass.
     let all = if typed.contains('\\') { list(cluster, address)? } else { Vec::new() };
-    let shown = all.into_iter().map(|it| it.session.name).filter(|name| escape(name) == typed);
-    let name = shown.max_by_key(|name| name == typed).unwrap_or_else(|| typed.into());
+    let mut names = all.into_iter().map(|it| it.session.name);
+    let name = names.find(|name| show(name) == typed).unwrap_or_else(|| typed.into());
 
     let error = match cluster.access.request(address, &Request::EndSession { name }, TIMEOUT) {
         Ok(Reply::SessionEnded(OpenSession { name, id, .. })) => {
-            println!("ended the session `{}` with ID {id}", escape(&name));
+            println!("ended the session `{}` with ID {id}", show(&name));
             return Ok(());
         }
         Ok(other) => unexpected(&other),
@@ -109,4 +115,13 @@ fn end(cluster: &Cluster, address: &str, typed: &str) -> Result<()> {
         Err(error) => error,
     };
     Err(admin::request_failed(cluster, address, &error))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn different_names_look_different() {
+        let shown = ["a\nb", r"a\nb", "a "].map(super::show);
+        assert_eq!(shown, [r"a\nb", r"a\\nb", r"a\u{20}"]);
+    }
 }

@@ -110,6 +110,8 @@ pub(super) struct Attempt {
     joined: Joined,
     /// `None` for a check.
     sent_at: Option<Nanos>,
+    /// Whether it went to another replica than the client's requests.
+    is_elsewhere: bool,
 }
 
 #[derive(Debug)]
@@ -238,9 +240,23 @@ impl Renewals {
                     route.addresses().filter(|it| is_everywhere || *it == route.address())
                 {
                     let Some(side) = sides.want(address, now) else { continue };
+                    // An unanswered one is probably in the log, and each costs all replicas time.
+                    let is_fresh = |errand: &Errand| {
+                        matches!(errand, Errand::Renewal(Attempt { cohort: its, sent_at, .. })
+                            if *its == id && *sent_at > Some(now.since(Nanos(cohort.ttl.0 / 2))))
+                    };
+                    if side.errands.values().rev().any(is_fresh) {
+                        continue;
+                    }
                     let output = &mut Output::of_control(&mut side.unsent, last_id, now);
                     let message = cohort.send(self.nonce, output, &mut acknowledge);
-                    let attempt = Attempt { cohort: id, joined: self.joined, sent_at: Some(now) };
+                    let is_elsewhere = address != route.address();
+                    let attempt = Attempt {
+                        cohort: id,
+                        joined: self.joined,
+                        sent_at: Some(now),
+                        is_elsewhere,
+                    };
                     side.errands.insert(message, Errand::Renewal(attempt));
                 }
             }
@@ -270,7 +286,10 @@ impl Renewals {
                     continue;
                 };
             cohort.in_flight += 1;
-            self.flights.insert(message, Attempt { cohort: id, joined: self.joined, sent_at });
+            self.flights.insert(
+                message,
+                Attempt { cohort: id, joined: self.joined, sent_at, is_elsewhere: false },
+            );
         }
     }
 
@@ -306,10 +325,12 @@ impl Renewals {
             for (_, (member, _)) in renewed.filter(|(_, (_, joined))| *joined <= attempt.joined) {
                 member.certainty.on_renewed(sent_at, member.ttl);
             }
-            // An old answer does not show that the newest renewal gets through.
+            // An old answer does not show that the newest renewal gets through. But if it is from
+            // our own replica, that is only slow, and asking the others would make it slower.
             if sent_at + cohort.interval() >= cohort.renew_at {
                 (cohort.late_at, cohort.is_late) = (NEVER, false);
             }
+            cohort.is_late &= attempt.is_elsewhere;
         }
         let with_key = |(number, why)| Some((cohort.members.get(&number)?.0.key, why));
         closed.into_iter().filter_map(with_key).collect()

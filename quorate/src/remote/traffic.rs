@@ -70,6 +70,10 @@ impl Traffic {
     }
 
     pub(super) fn on_failed_handshake(&self, peer: SocketAddr, error: &io::Error) {
+        // A program may exit while its client connects, and a client drops its slower attempts.
+        if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) {
+            return tracing::debug!(%peer, %error, "a client has left during its handshake");
+        }
         let total = self.failures.fetch_add(1, Relaxed) + 1;
         if total.is_power_of_two() {
             tracing::warn!(

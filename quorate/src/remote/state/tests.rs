@@ -540,8 +540,11 @@ fn late_renewal_goes_around_the_connection() {
     assert_eq!(tested.at(1_500).open_sides(), ["b"]);
     assert_eq!(tested.at(2_000).open_sides(), ["a"]);
     assert_eq!(session.certain_until_nanos(), Nanos::from_millis(3_600));
-    assert_eq!(tested.at(2_400).answer_side("b", 2), 2, "they don't wait for each other");
-    assert_eq!(session.certain_until_nanos(), Nanos::from_millis(5_600));
+    for now_ms in [2_500, 3_000, 3_500] {
+        tested.at(now_ms);
+    }
+    assert_eq!(tested.answer_side("b", 2), 2, "one more after half of the time to live");
+    assert_eq!(session.certain_until_nanos(), Nanos::from_millis(7_100));
 }
 
 // Rule S21.
