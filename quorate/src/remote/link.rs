@@ -62,6 +62,15 @@ impl Link {
             && now.since(self.active_at) < self.stream_spin
     }
 
+    /// Whether polling the connection pays off, for a caller that cannot block.
+    pub(super) fn may_poll(&mut self, now: Nanos) -> bool {
+        match self.open_pipe().map(Pipe::is_stream) {
+            Some(true) => self.polls_stream(now),
+            Some(false) => self.socket_spin.continues(now),
+            None => false,
+        }
+    }
+
     /// Takes the callers' requests, and writes as much as the connection takes.
     pub(super) fn send(&mut self, now: Nanos) {
         self.state.take_requests(now);

@@ -75,7 +75,7 @@ pub struct ClientOptions {
     /// memory.
     pub network: ClientNetwork,
     /// How long the client busy-polls for a reply, to avoid the cost of a wake-up. The default is
-    /// 100 µs. Over TCP, only a blocking caller polls, for four times as long, and only while
+    /// 100 µs. Over TCP, only a lone caller polls, for four times as long, and only while
     /// replies come that soon.
     pub spin: Duration,
     /// The traffic class for RDMA packets in both directions. By default, the host's setting

@@ -4,13 +4,15 @@
 //! request. It keeps that job between its waits, because handing it back would wake the client's
 //! thread. Requests that it makes in the meantime are sent as one batch when it next waits.
 //!
+//! A lone async caller does the same without blocking: it reads once per poll, and then yields.
+//!
 //! The client's thread serves all other callers. It also takes the job back from a caller that has
 //! not polled for a [`WATCH_INTERVAL`], so a request waits two intervals at most, whatever the
 //! callers do. All work happens under one lock, and so the choice affects only the speed.
 
 use super::link::Link;
 use super::options::nanos;
-use super::pipe::Medium;
+use super::pipe::{Medium, Pipe};
 use super::queue::Backlog;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use quorate_consensus::Nanos;
@@ -66,6 +68,8 @@ pub(super) struct SharedLink {
     backoff: AtomicU32,
     /// The number of callers that wait for another thread to read their replies.
     sleepers: AtomicUsize,
+    /// Whether an async caller is polling.
+    has_poller: AtomicBool,
     unsent_since: AtomicU64,
 }
 
@@ -81,6 +85,7 @@ impl SharedLink {
             has_polled: AtomicBool::new(false),
             backoff: AtomicU32::new(LONE_WAITS_MIN),
             sleepers: AtomicUsize::new(0),
+            has_poller: AtomicBool::new(false),
             unsent_since: AtomicU64::new(NOTHING_UNSENT),
         }
     }
@@ -171,6 +176,32 @@ impl SharedLink {
         link.send(now);
     }
 
+    /// Counts a wait, and locks the link if its caller may take over the connection.
+    fn try_to_borrow(&self) -> Option<MutexGuard<'_, Option<Link>>> {
+        if self.sleepers.load(SeqCst) > 0 || self.has_poller.load(SeqCst) {
+            self.backoff.store(LONE_WAITS_MIN, SeqCst);
+            return None;
+        }
+        let is_backing_off = self.backoff.try_update(SeqCst, SeqCst, |it| it.checked_sub(1));
+        if is_backing_off.is_ok() || !self.is_own_process() {
+            return None;
+        }
+        let guard = self.link.lock();
+        let is_free = !self.has_poller.load(SeqCst) && !self.is_working.load(SeqCst);
+        guard.as_ref()?.open_pipe().filter(|_| is_free)?;
+        Some(guard)
+    }
+
+    /// The caller of this holds the lock.
+    fn lend(&self) {
+        self.has_polled.store(true, Relaxed);
+        if !self.is_lent.load(SeqCst) {
+            self.is_lent.store(true, SeqCst);
+            // The client's thread must stop watching the connection, and start watching us.
+            self.bell.0.notify_one();
+        }
+    }
+
     /// Serves the connection until `is_done`. Returns `None` if it gives up.
     fn work(
         &self,
@@ -225,25 +256,9 @@ fn wait_for(socket: &OwnedFd, has_output: bool) -> bool {
 
 impl WaitingWork for SharedLink {
     fn work_until(&self, is_done: &mut dyn FnMut() -> bool, pause: fn()) -> bool {
-        if self.sleepers.load(SeqCst) > 0 {
-            self.backoff.store(LONE_WAITS_MIN, SeqCst);
-            return false;
-        }
-        let is_backing_off = self.backoff.try_update(SeqCst, SeqCst, |it| it.checked_sub(1));
-        if is_backing_off.is_ok() || !self.is_own_process() {
-            return false;
-        }
-
-        let mut guard = self.link.lock();
-        let is_connected = guard.as_ref().is_some_and(|link| link.open_pipe().is_some());
-        if !is_connected || self.is_working.swap(true, SeqCst) {
-            return false;
-        }
-        self.has_polled.store(true, Relaxed);
-        if !self.is_lent.swap(true, SeqCst) {
-            // The client's thread must stop watching the connection, and start watching us.
-            self.bell.0.notify_one();
-        }
+        let Some(mut guard) = self.try_to_borrow() else { return false };
+        self.is_working.store(true, SeqCst);
+        self.lend();
         let has_finished = self.work(&mut guard, is_done, pause).is_some();
         self.is_working.store(false, SeqCst);
         let is_connected = guard.as_ref().is_some_and(|link| link.open_pipe().is_some());
@@ -254,6 +269,44 @@ impl WaitingWork for SharedLink {
             self.hand_back();
         }
         has_finished
+    }
+
+    fn begin_polling(&self) -> bool {
+        let Some(mut guard) = self.try_to_borrow() else { return false };
+        let polls = guard.as_mut().is_some_and(|link| link.may_poll(self.now()));
+        if polls {
+            self.has_poller.store(true, SeqCst);
+            self.lend();
+        }
+        polls
+    }
+
+    fn poll_work(&self) -> bool {
+        if self.unsent_since.load(Relaxed) != NOTHING_UNSENT {
+            self.send();
+        }
+        // The replica may need this core.
+        std::thread::yield_now();
+        let Some(mut link) = self.is_own_process().then(|| self.lock()).flatten() else {
+            return false;
+        };
+        let now = self.now();
+        if !self.is_lent.load(SeqCst) || self.backoff.load(SeqCst) > 0 || !link.may_poll(now) {
+            return false;
+        }
+        self.has_polled.store(true, Relaxed);
+        let has_received = link.receive(now).is_some();
+        if has_received {
+            link.socket_spin.on_work(now);
+        }
+        if has_received || link.open_pipe().is_some_and(Pipe::has_output) {
+            link.send(now);
+        }
+        link.open_pipe().is_some()
+    }
+
+    fn end_polling(&self) {
+        self.has_poller.store(false, SeqCst);
     }
 
     fn add_sleeper(&self) {

@@ -227,14 +227,26 @@ impl Handle {
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
         let key = ReadKey { terms: self.terms, consistency, are_separate: count == 1 };
         let length = queries.len();
-        let mut rest = &queries[..];
-        if count == 1
-            && let Some(query) = batch::take_item(&mut rest)
-            && rest.is_empty()
-        {
-            return Pending::batched(self.shared.join(length, |to| to.reads.append(key, query)));
-        }
         Pending::batched(self.shared.join(length, |to| to.reads.push(key, count, queries.into())))
+    }
+
+    /// Like [`Handle::query_items`], but a single query shares a batch with those of other callers.
+    #[inline]
+    #[must_use]
+    #[doc(hidden)]
+    pub fn query_copied_items(
+        &self,
+        count: u32,
+        items: &[u8],
+        consistency: Consistency,
+    ) -> Pending {
+        let mut rest = items;
+        let Some(query) = batch::take_item(&mut rest).filter(|_| count == 1 && rest.is_empty())
+        else {
+            return self.query_items(count, Bytes::copy_from_slice(items), consistency);
+        };
+        let key = ReadKey { terms: self.terms, consistency, are_separate: true };
+        Pending::batched(self.shared.join(items.len(), |to| to.reads.append(key, query)))
     }
 
     /// A read barrier. Resolves to an empty reply once this replica has applied every write that

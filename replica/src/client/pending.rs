@@ -272,8 +272,13 @@ impl<T: Unpin> Future for Pending<T> {
         if guard::is_executing() && !matches!(self.outcome, PendingState::Known(_)) {
             return Poll::Ready(Err(WOULD_DEADLOCK));
         }
+        self.waiter.iter_mut().for_each(Waiter::work);
         let outcome = self.poll_outcome(context);
-        self.waiter.iter_mut().for_each(|waiter| waiter.set_asleep(outcome.is_pending()));
+        match &mut self.waiter {
+            Some(waiter) if outcome.is_pending() => waiter.on_pending(context.waker()),
+            Some(waiter) => waiter.set_asleep(false),
+            None => {}
+        }
         outcome
     }
 }

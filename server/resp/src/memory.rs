@@ -176,7 +176,28 @@ impl Account {
 
     /// Sets the connection's memory usage while the server is working on its requests. It cannot be
     /// evicted in this state.
+    #[inline]
     pub(crate) fn set(&mut self, bytes: usize) {
+        if self.bytes == 0 && bytes <= UNCOUNTED_BYTES {
+            self.held = bytes;
+            self.has_written = false;
+        } else {
+            self.set_counted(bytes);
+        }
+    }
+
+    /// Whether the pool is not concerned, even if the connection grows by `bytes`.
+    #[inline]
+    pub(crate) fn is_uncounted_with(&self, bytes: usize) -> bool {
+        self.held + bytes <= UNCOUNTED_BYTES
+    }
+
+    #[inline]
+    pub(crate) fn is_within_limit(&self) -> bool {
+        self.memory.used.load(Ordering::Relaxed) <= self.memory.limit
+    }
+
+    fn set_counted(&mut self, bytes: usize) {
         if let Some(since) = self.holds_since.take() {
             self.memory.holders().remove(&(since, self.connection));
         }
@@ -233,6 +254,7 @@ impl Account {
 
     /// Whether the connection may grow to `bytes`. A quarter of the pool is reserved for
     /// connections that already hold memory, so that they can finish.
+    #[inline]
     pub(crate) fn fits(&self, bytes: usize) -> bool {
         let memory = &self.memory;
         let more = memory.counted(bytes).saturating_sub(self.bytes);

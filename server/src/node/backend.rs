@@ -142,6 +142,7 @@ impl ReplicaBackend {
     }
 
     /// Rejects a command at a follower in `Redirect` mode.
+    #[inline]
     fn check_leader(&self) -> Result<(), SubmitError> {
         // This runs for every batch, so the common cases must not copy the status.
         if self.on_follower == OnFollower::Forward || self.handle.leader() == Some(self.node) {
@@ -298,7 +299,9 @@ fn json(report: &Report) -> String {
 
 impl Backend for ReplicaBackend {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
-        self.check_loaded().await?;
+        if !self.is_loaded.load(Ordering::Relaxed) {
+            Box::pin(self.check_loaded()).await?;
+        }
         self.check_leader()?;
         if !self.knows_settings() {
             Box::pin(self.catch_up()).await?;
@@ -321,14 +324,16 @@ impl Backend for ReplicaBackend {
     async fn read(
         &self,
         count: usize,
-        queries: Bytes,
+        queries: &[u8],
         freshness: Freshness,
     ) -> Result<Bytes, SubmitError> {
         let consistency = match freshness {
             Freshness::Stale => Consistency::Stale,
             Freshness::AtLeast(slot) => Consistency::AtLeast(Slot(slot)),
             Freshness::Linearizable => {
-                self.check_loaded().await?;
+                if !self.is_loaded.load(Ordering::Relaxed) {
+                    Box::pin(self.check_loaded()).await?;
+                }
                 // Followers answer this query themselves, because each replica serves its own
                 // subscribers, and Sentinel clients subscribe on followers.
                 if queries != POSITION_QUERY {
@@ -337,7 +342,7 @@ impl Backend for ReplicaBackend {
                 Consistency::Linearizable
             }
         };
-        let outcome = self.relay.query_items(count as u32, queries, consistency).await;
+        let outcome = self.relay.query_copied_items(count as u32, queries, consistency).await;
         outcome.map_err(Self::submit_error)
     }
 

@@ -108,8 +108,8 @@ impl Backend for Single {
         })
     }
 
-    async fn read(&self, count: usize, queries: Bytes, _: Freshness) -> Result<Bytes, SubmitError> {
-        self.run((count, &queries), |store, query, out| {
+    async fn read(&self, count: usize, queries: &[u8], _: Freshness) -> Result<Bytes, SubmitError> {
+        self.run((count, queries), |store, query, out| {
             if quorate_store::is_trial(query) {
                 store.run_trial(0, query, &mut (), out);
             } else if !self.broker.query(query, out) {

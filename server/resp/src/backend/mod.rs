@@ -63,7 +63,7 @@ pub trait Backend:
     fn read(
         &self,
         count: usize,
-        queries: Bytes,
+        queries: &[u8],
         freshness: Freshness,
     ) -> impl Future<Output = Result<Bytes, SubmitError>> + Send;
 

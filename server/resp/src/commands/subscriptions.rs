@@ -175,7 +175,7 @@ async fn read_with_retries<B: Backend>(backend: B, query: Bytes) -> Option<Bytes
     let started = tokio::time::Instant::now();
     let patience = RETRY_TIME.max(backend.outage_timeout());
     loop {
-        match backend.read(1, query.clone(), Freshness::Linearizable).await {
+        match backend.read(1, &query, Freshness::Linearizable).await {
             Ok(replies) => return Some(replies),
             Err(SubmitError::ShuttingDown) => return None,
             Err(_) if backend.has_given_up() || started.elapsed() >= patience => return None,

@@ -217,7 +217,7 @@ where
             self.account.hold(held);
             tokio::select! {
                 biased;
-                _ = self.shutdown.wait_for(|down| *down) => {
+                () = std::future::poll_fn(|context| self.shutdown.poll(context)) => {
                     return Ok(Some(Err(SubmitError::ShuttingDown).into()));
                 }
                 error = self.account.is_evicted() => return Err(error),

@@ -52,9 +52,15 @@ impl CallResult {
 }
 
 impl From<Result<Bytes, SubmitError>> for CallResult {
+    #[inline]
     fn from(result: Result<Bytes, SubmitError>) -> Self {
-        let error = result.as_ref().err().map(|error| (error.clone(), error.to_string()));
-        Self { replies: result.unwrap_or_default(), taken: 0, error }
+        match result {
+            Ok(replies) => Self { replies, taken: 0, error: None },
+            Err(error) => {
+                let text = error.to_string();
+                Self { replies: Bytes::new(), taken: 0, error: Some((error, text)) }
+            }
+        }
     }
 }
 
@@ -101,18 +107,25 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    /// Takes the commands out of `batch`. The first call submits all of them.
-    pub(super) fn new(batch: &mut RequestBatch) -> Self {
-        let frames = batch.commands.split().freeze();
+    /// The first call submits all of the commands in `batch`.
+    #[inline]
+    pub(super) fn new(batch: &RequestBatch) -> Self {
         let RequestBatch { count, through_writes, through_scripts, .. } = *batch;
-        Self {
-            frames,
-            count,
-            through_writes,
-            through_scripts,
-            answered: 0,
-            has_failed_trial: false,
+        let (frames, answered, has_failed_trial) = Default::default();
+        Self { frames, count, through_writes, through_scripts, answered, has_failed_trial }
+    }
+
+    /// Takes the commands out of `batch`, if they are still there.
+    pub(super) fn take_frames(&mut self, batch: &mut RequestBatch) {
+        if !batch.commands.is_empty() {
+            self.frames = batch.commands.split().freeze();
         }
+    }
+
+    /// Whether there are commands, and they neither write nor run scripts.
+    #[inline]
+    pub(super) fn are_reads(&self) -> bool {
+        self.count > 0 && self.through_writes + self.through_scripts == 0
     }
 
     /// Once all writes have been answered, the remaining commands don't need the log.
@@ -201,8 +214,31 @@ where
         Ok(())
     }
 
+    /// Whether there is memory for the `replies` to reads, and they cannot have overtaken a
+    /// subscription. `starts` is from before the call.
+    #[inline]
+    pub(super) fn may_use(&self, replies: &[u8], starts: u64) -> bool {
+        !self.backend.broker().may_have_overtaken(starts)
+            && self.account.fits(self.held_bytes() + replies.len())
+    }
+
+    /// Repeats reads whose replies were of no use, or that have failed with `error`.
+    pub(super) async fn call_again(
+        &mut self,
+        calls: &mut Calls,
+        error: Option<SubmitError>,
+    ) -> io::Result<CallResult> {
+        if let Some(error) = error
+            && !self.wait_to_retry(&error, &mut None).await?
+        {
+            return Ok(Err(error).into());
+        }
+        self.call_next(calls).await
+    }
+
     /// Makes the next call for the batch's commands.
     pub(super) async fn call_next(&mut self, calls: &mut Calls) -> io::Result<CallResult> {
+        calls.take_frames(&mut self.batch);
         let (count, commands) = calls.next_call();
         let mut kind = calls.kind(&self.session.statistics.forecast);
         if kind == CallKind::Trial {
@@ -288,7 +324,7 @@ where
         failed_at: &mut Option<Instant>,
     ) -> io::Result<bool> {
         let waited = failed_at.get_or_insert_with(Instant::now).elapsed();
-        if *self.shutdown.borrow() || !self.stage.should_retry(error, waited, &self.backend) {
+        if self.shutdown.is_requested() || !self.stage.should_retry(error, waited, &self.backend) {
             return Ok(false);
         }
         let mut delay = pin!(sleep(WATCH_INTERVAL));
@@ -455,7 +491,7 @@ where
         };
         let mut starts = Some(self.backend.broker().starts());
         loop {
-            let mut answered = pin!(self.backend.read(count, queries.clone(), freshness));
+            let mut answered = pin!(self.backend.read(count, queries, freshness));
             let result = loop {
                 if !self.io.has_more_input {
                     break answered.await;

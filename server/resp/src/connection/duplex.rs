@@ -28,31 +28,41 @@ pub(super) struct Buffer {
 }
 
 impl Buffer {
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.bytes.len()
     }
 
+    #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
+    #[inline]
     pub(super) fn held_bytes(&self) -> usize {
         self.consumed + self.len()
     }
 
+    #[inline]
     pub(super) fn advance(&mut self, count: usize) {
-        self.bytes.advance(count);
+        // Clearing leaves the buffer at its start, so the next use needs no `reserve`.
+        if count == self.len() {
+            self.bytes.clear()
+        } else {
+            self.bytes.advance(count)
+        }
         self.consumed += count;
     }
 
     /// Makes room for a read of up to `wanted` bytes. Growing the buffer copies its contents, so we
     /// accept a shorter read for as long as there is some space left.
+    #[inline]
     fn prepare_read(&mut self, wanted: usize) {
         let spare = self.bytes.capacity() - self.len();
         if wanted > BUSY_READ_BYTES.max(spare) {
             // This is the rest of a large value. The margin lets us read ahead after it.
             self.bytes.reserve(wanted + IDLE_READ_BYTES);
-        } else if self.is_empty() {
+        } else if self.is_empty() && spare < BUSY_READ_BYTES {
             // If we have kept a large buffer, start again at its beginning.
             if !self.bytes.try_reclaim(BUSY_READ_BYTES) {
                 self.bytes.reserve(wanted);
@@ -65,6 +75,7 @@ impl Buffer {
     }
 
     /// Frees the consumed part if it is longer than both the rest and `kept_bytes`.
+    #[inline]
     pub(super) fn compact(&mut self, kept_bytes: usize) {
         if self.consumed > self.len().max(kept_bytes) {
             *self = Self { bytes: BytesMut::from(&self.bytes[..]), consumed: 0 };
@@ -123,7 +134,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         poll_fn(|context| self.poll_read(context, bytes)).await
     }
 
-    fn poll_read(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<io::Result<()>> {
+    #[inline]
+    pub(super) fn poll_read(
+        &mut self,
+        context: &mut Context<'_>,
+        bytes: usize,
+    ) -> Poll<io::Result<()>> {
         if bytes == 0 || self.has_ended {
             return Poll::Pending;
         }
@@ -151,7 +167,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         .await
     }
 
-    fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Progress>> {
+    #[inline]
+    pub(super) fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Progress>> {
         if !self.output.is_empty() {
             let stream = Pin::new(&mut self.stream);
             let written = if self.large_values.is_empty() {

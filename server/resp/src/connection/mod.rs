@@ -8,6 +8,9 @@
 //! session, and then `execute_batch`, which calls the backend (`calls.rs`) and renders the replies.
 //! A `NextAction` says what to do after that. Only one batch is in flight at a time, which keeps a
 //! client's commands in order.
+//!
+//! An ordinary request waits only for the socket and for the backend. So each step first tries the
+//! plain way, and the futures that watch timers, memory and messages are only built if it must.
 
 mod blocking;
 mod calls;
@@ -16,6 +19,7 @@ pub(crate) mod handshake;
 pub(crate) mod listener;
 mod outage;
 mod presence;
+mod shutdown;
 mod tally;
 
 use crate::backend::{Backend, SubmitError};
@@ -36,10 +40,13 @@ use presence::Presence;
 use quorate::admin::{self, BackupPart};
 use quorate::front_end::Absences;
 use quorate::sockets::{self, Place};
+use shutdown::Shutdown;
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 use tally::Tally;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -81,7 +88,7 @@ pub struct Connection<S, B> {
     is_queue_busy: bool,
     /// When this timer fires, a pending write starts checking the socket for EOF.
     watch_timer: Option<Pin<Box<Sleep>>>,
-    shutdown: watch::Receiver<bool>,
+    shutdown: Shutdown,
 }
 
 impl<B: Backend> Connection<Box<dyn sockets::Duplex>, B> {
@@ -123,7 +130,7 @@ where
             stage: Stage::New,
             is_queue_busy: false,
             watch_timer: None,
-            shutdown,
+            shutdown: Shutdown::new(shutdown),
         }
     }
 
@@ -152,7 +159,9 @@ where
             }
 
             // A request uses more memory once it is parsed.
-            self.account.wait_until_within_limit().await?;
+            if !self.account.is_within_limit() {
+                Box::pin(self.account.wait_until_within_limit()).await?;
+            }
             let started = Instant::now();
             if self.settles_at.take_if(|at| started >= *at).is_some() {
                 self.stage = Stage::Established;
@@ -185,9 +194,19 @@ where
             // rare actions.
             let is_open = match next_action {
                 NextAction::ReadInput => {
-                    self.send_replies_until(unparsed.max(self.parser.expected_bytes())).await?;
+                    if !poll_fn(|context| Poll::Ready(self.try_to_send(context))).await? {
+                        self.send_replies_until(unparsed.max(self.parser.expected_bytes())).await?;
+                    }
                     // More requests may have arrived during the batch or its replies.
-                    let has_input = self.io.input.len() > unparsed || self.read_input().await?;
+                    let has_arrived = self.io.input.len() > unparsed;
+                    let has_input = has_arrived
+                        || match self.plain_read_bytes() {
+                            Some(bytes) => poll_fn(|it| self.poll_input(it, bytes)).await?,
+                            None => self.read_input().await?,
+                        };
+                    if self.io.has_more_input && !has_arrived && self.io.input.len() > unparsed {
+                        self.read_rest().await?;
+                    }
                     if !has_input {
                         Box::pin(self.send_confirmations()).await?;
                     }
@@ -266,6 +285,25 @@ where
     /// closed.
     async fn send_replies(&mut self) -> io::Result<()> {
         self.send_replies_until(usize::MAX).await
+    }
+
+    /// Writes once, and returns whether that has sent everything.
+    #[inline]
+    fn try_to_send(&mut self, context: &mut std::task::Context<'_>) -> io::Result<bool> {
+        if self.session.subscriber.is_some() || !self.io.large_values.is_empty() {
+            return Ok(false);
+        }
+        let unsent = self.io.output.len();
+        let progress = self.io.poll_write(context)?;
+        self.on_sent(unsent - self.io.output.len());
+        Ok(progress == Poll::Ready(Progress::Flushed))
+    }
+
+    #[inline]
+    fn on_sent(&mut self, bytes: usize) {
+        self.session.statistics.output_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.io.output.compact(BUSY_READ_BYTES);
+        self.account.set(self.held_bytes());
     }
 
     /// Like [`Connection::send_replies`], but may return early in the same way as
@@ -365,11 +403,19 @@ where
     /// sees. A blocking command has a batch to itself, and its wait takes the place of the call.
     async fn execute_batch(&mut self, mut next_action: NextAction) -> io::Result<NextAction> {
         self.account.set(self.held_bytes() + self.batch.held_bytes());
-        let mut calls = Calls::new(&mut self.batch);
+        let mut calls = Calls::new(&self.batch);
         let mut result = if let NextAction::Block(blocking) = next_action {
             next_action = NextAction::NextBatch;
+            calls.take_frames(&mut self.batch);
             // Boxed, because otherwise every connection would reserve memory for this future.
             Box::pin(self.block(*blocking)).await?
+        } else if calls.are_reads() && !self.io.has_more_input {
+            let (starts, freshness) = (self.backend.broker().starts(), self.session.freshness);
+            match self.backend.read(self.batch.count, &self.batch.commands, freshness).await {
+                Ok(replies) if self.may_use(&replies, starts) => Ok(replies).into(),
+                // Reads are safe to repeat, but a failure must not take twice as long.
+                result => Box::pin(self.call_again(&mut calls, result.err())).await?,
+            }
         } else {
             self.call_next(&mut calls).await?
         };
@@ -434,7 +480,7 @@ where
         offset: usize,
         next_action: NextAction,
     ) -> NextAction {
-        let is_out_of_service = self.backend.is_unavailable() || *self.shutdown.borrow();
+        let is_out_of_service = self.backend.is_unavailable() || self.shutdown.is_requested();
         match self.stage.on_failure(error.remedy(), is_out_of_service) {
             AfterFailure::Reply => next_action,
             AfterFailure::ReplyAndClose => next_action.and(NextAction::CLOSE),
@@ -446,6 +492,7 @@ where
     }
 
     /// The memory that the connection holds between batches.
+    #[inline]
     fn held_bytes(&self) -> usize {
         self.io.input.held_bytes()
             + self.parser.held_bytes()
@@ -527,11 +574,40 @@ where
         }
 
         self.io.large_values.unshare();
-        let sent = unsent - self.io.unsent_bytes();
-        self.session.statistics.output_bytes.fetch_add(sent as u64, Ordering::Relaxed);
-        self.io.output.compact(BUSY_READ_BYTES);
-        self.account.set(self.held_bytes());
+        self.on_sent(unsent - self.io.unsent_bytes());
         Ok(())
+    }
+
+    /// How much to read, unless the connection also has to wait for anything but a shutdown.
+    #[inline]
+    fn plain_read_bytes(&mut self) -> Option<usize> {
+        let is_plain = self.io.input.is_empty()
+            && !self.io.has_ended
+            && self.session.subscriber.is_none()
+            && self.settings.idle_timeout.is_none()
+            && self.account.is_uncounted_with(IDLE_READ_BYTES);
+        is_plain.then(|| self.shrink()).map(|()| IDLE_READ_BYTES)
+    }
+
+    /// Reads once. Resolves to `false` on EOF and on shutdown.
+    #[inline]
+    fn poll_input(
+        &mut self,
+        context: &mut std::task::Context<'_>,
+        bytes: usize,
+    ) -> Poll<io::Result<bool>> {
+        if self.shutdown.poll(context).is_ready() {
+            return Poll::Ready(Ok(false));
+        }
+        self.io.poll_read(context, bytes).map_ok(|()| self.on_input())
+    }
+
+    /// Returns whether the client may send more.
+    #[inline]
+    fn on_input(&mut self) -> bool {
+        self.presence.on_new_request(self.backend.absences());
+        self.account.set(self.held_bytes());
+        !self.io.has_ended
     }
 
     /// Reads more input or waits for messages. Returns `false` on EOF and on shutdown.
@@ -557,20 +633,21 @@ where
         };
         tokio::select! {
             biased;
-            _ = self.shutdown.wait_for(|down| *down) => return Ok(false),
+            () = poll_fn(|context| self.shutdown.poll(context)) => return Ok(false),
             error = self.account.is_evicted() => return Err(error),
             read = self.io.read(wanted) => read?,
             () = self.session.has_messages() => return Ok(true),
             () = idle => return Err(io::ErrorKind::TimedOut.into()),
         }
+        Ok(self.on_input())
+    }
 
-        self.presence.on_new_request(self.backend.absences());
-        self.account.set(self.held_bytes());
-        let is_open = !self.io.has_ended;
-        if self.io.has_more_input && self.session.user().is_some() && !self.awaits_large_value() {
+    /// Adds to a long read what else has arrived.
+    async fn read_rest(&mut self) -> io::Result<()> {
+        if self.session.user().is_some() && !self.awaits_large_value() {
             self.read_arrived().await?;
         }
-        Ok(is_open)
+        Ok(())
     }
 
     /// Whether the input starts with a large value that is still arriving. We parse its header

@@ -81,6 +81,12 @@ impl Broker {
         self.races.starts.load(Ordering::Acquire)
     }
 
+    /// If this is false, so is [`Self::has_overtaken`].
+    #[inline]
+    pub(crate) fn may_have_overtaken(&self, starts: u64) -> bool {
+        self.races.is_publishing() || self.starts() != starts
+    }
+
     /// Whether a read that just completed may have overtaken a `SUBSCRIBE` that arrived earlier.
     pub(crate) async fn has_overtaken(&self, starts: u64) -> bool {
         // The `SUBSCRIBE` may not even have been parsed yet, so yield to let the runtime poll its

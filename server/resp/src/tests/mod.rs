@@ -194,14 +194,14 @@ impl Backend for Single {
     async fn read(
         &self,
         count: usize,
-        queries: Bytes,
+        queries: &[u8],
         freshness: Freshness,
     ) -> Result<Bytes, SubmitError> {
         self.0.reads.fetch_add(1, Ordering::SeqCst);
         self.0.freshness.lock().push(freshness);
         self.0.stale_reads.fetch_add(usize::from(freshness == Freshness::Stale), Ordering::SeqCst);
         drop(self.0.before_reads.lock().await);
-        let replies = self.run(count, &queries, |store, now, query, out| {
+        let replies = self.run(count, queries, |store, now, query, out| {
             if quorate_store::is_trial(query) {
                 let mut runner = self.0.runner.lock();
                 quorate_store::Interpreter::begin_batch(&mut *runner, self.application_version());
