@@ -531,3 +531,20 @@ fn commands_over_shared_memory_apply_once_across_the_upgrade_and_a_failover() {
     assert_eq!(client.propose(b"1").wait().unwrap(), "1");
     assert_eq!(client.transport(), Some("tcp"));
 }
+
+#[test]
+fn async_caller_that_stops_polling_holds_up_nobody() {
+    let replicas = cluster(1);
+    let client = Client::connect([replicas[0].clients_address().unwrap().to_string()]).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    for round in 0..5 {
+        // After this many waits, a lone caller serves the connection by itself.
+        for _ in 0..100 {
+            runtime.block_on(client.propose(b"0")).unwrap();
+        }
+        let mut stalled = Box::pin(client.propose(b"1"));
+        let _ =
+            stalled.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop()));
+        assert_eq!(client.propose(b"0").wait().unwrap(), (round + 1).to_string());
+    }
+}
