@@ -425,6 +425,12 @@ quorate_code quorate_connect(const quorate_client_options *options, quorate_clie
 // be stopped first.
 quorate_code quorate_connect_local(const quorate_replica *replica, quorate_client **client);
 
+// Creates the client of shard `id`, if the addresses of `client` belong to hosts of shards. All
+// shards share one thread, and one connection to each host. Free it like any client, in any order.
+quorate_code quorate_client_shard(const quorate_client *client,
+                                  uint16_t id,
+                                  quorate_client **shard);
+
 // Returns the transport of the current connection as a static string: "tcp", "rdma" or "shm". It
 // is empty while the client is not connected, and for NULL.
 const char *quorate_client_transport(const quorate_client *client);

@@ -407,6 +407,9 @@ public:
     explicit Client(const quorate_client_options *options) { create(quorate_connect, options); }
     explicit Client(const quorate_replica *replica) { create(quorate_connect_local, replica); }
 
+    // The client of one shard. See quorate_client_shard().
+    Client(const quorate_client *hosts, uint16_t shard) { create(quorate_client_shard, hosts, shard); }
+
     bool is_connected() const { return quorate_client_is_connected(*this); }
 
     // See quorate_client_last_error().

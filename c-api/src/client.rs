@@ -59,6 +59,22 @@ pub extern "C" fn quorate_connect_local(
     })
 }
 
+/// Creates the client of shard `id`, if the addresses of `client` belong to hosts of shards. All
+/// shards share one thread, and one connection to each host. Free it like any client, in any order.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_client_shard(
+    client: Option<&Client>,
+    id: u16,
+    shard: Option<&mut MaybeUninit<Option<Box<Client>>>>,
+) -> Code {
+    entry(|| {
+        let shard = output(shard, "shard")?;
+        let Client { inner, process } = required(client, "client")?;
+        *shard = Some(Box::new(Client { inner: inner.shard(id), process: *process }));
+        Ok(())
+    })
+}
+
 /// Returns the transport of the current connection as a static string: "tcp", "rdma" or "shm". It
 /// is empty while the client is not connected, and for NULL.
 #[unsafe(no_mangle)]

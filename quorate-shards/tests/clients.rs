@@ -97,3 +97,62 @@ fn shards_share_the_subscription_filter() {
     let refusal = client.subscribe_to("any", quorate::Position::START).wait();
     assert_eq!(refusal, Err(Failure::Rejected(quorate::Reason::Forbidden)));
 }
+
+fn open_connections(port: u16) -> usize {
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let is_to_port = |line: &&str| {
+        let fields = Vec::from_iter(line.split_whitespace());
+        fields[2].ends_with(&format!(":{port:04X}")) && fields[3] == "01"
+    };
+    table.lines().filter(is_to_port).count()
+}
+
+#[test]
+fn one_client_reaches_every_shard_through_a_failover() {
+    let peers = loopback_addresses(3);
+    let mut hosts = Vec::from_iter((1..=3).map(|node| Host::start(builder(node, &peers)).unwrap()));
+    let open = |host: &Host| Vec::from_iter((0..20).map(|id| host.open(id, Counter::default())));
+    let handles = Vec::from_iter(hosts.iter().map(open));
+    let inits = Vec::from_iter(handles[0].iter().map(|handle| handle.as_ref().unwrap().init()));
+    inits.into_iter().for_each(|init| assert!(init.wait().unwrap().is_new));
+    let addresses = Vec::from_iter(hosts.iter().map(|host| host.clients_address().unwrap()));
+    let client = Client::with_options(options(&addresses, None)).unwrap();
+    let add_to_all = |expected: &str| {
+        let replies = Vec::from_iter((0..20).map(|id| client.shard(id).propose(b"+")));
+        replies.into_iter().for_each(|reply| assert_eq!(reply.wait().unwrap(), expected));
+    };
+
+    add_to_all("1");
+    let session = client.shard(3).open_session("a", Duration::from_secs(60)).wait().unwrap();
+    until("one connection per host", || {
+        addresses.iter().all(|it| open_connections(it.port()) <= 1)
+    });
+    hosts.remove(0);
+    add_to_all("2");
+    assert_eq!(session.propose(b"+").wait().unwrap(), "3");
+
+    let missing = client.shard(99).with_timeout(Duration::from_secs(2)).propose(b"+").wait();
+    assert!(matches!(missing, Err(Failure::Rejected(_))), "{missing:?}");
+    client.shard(4).close().wait().unwrap();
+    assert_eq!(client.shard(4).propose(b"+").wait().unwrap(), "3");
+    let last = client.shard(5).propose(b"+");
+    client.close().wait().unwrap();
+    assert_eq!(last.wait().unwrap(), "3");
+    assert!(session.propose(b"+").wait().is_err() && client.shard(6).barrier().wait().is_err());
+}
+
+#[test]
+fn shards_share_a_connection_with_large_requests() {
+    let host = Host::start(builder(1, &loopback_addresses(1))).unwrap();
+    let handles = [0, 1].map(|id| host.open(id, Counter::default()).unwrap());
+    handles.iter().for_each(quorate_rig::init);
+    let client = Client::with_options(options(&[host.clients_address().unwrap()], None)).unwrap();
+    let shards = [0, 1].map(|id| client.shard(id));
+    drop(client);
+
+    let command = vec![b'+'; 200_000];
+    let replies = Vec::from_iter((0..100).map(|index| shards[index % 2].propose(&command)));
+    for (index, reply) in replies.into_iter().enumerate() {
+        assert_eq!(reply.wait().unwrap(), (index / 2 + 1).to_string());
+    }
+}

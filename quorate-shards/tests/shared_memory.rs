@@ -55,3 +55,26 @@ fn idle_shards_run_no_turns_for_an_active_one_and_wake_up_for_their_own_commands
         assert_eq!(handles[1].propose(b"+").wait().unwrap(), "2");
     }
 }
+
+#[test]
+fn shards_of_a_client_move_to_shared_memory_together() {
+    let directory = tempfile::tempdir().unwrap();
+    let device = directory.path().join("device");
+    let builder = Replica::builder(1).members(loopback_addresses(1)).clients("127.0.0.1:0");
+    let builder = builder.storage_backend(StorageBackend::Memory).shared_memory(&device);
+    let host = Host::start(builder).unwrap();
+    let handles = [0, 1].map(|id| host.open(id, Counter::default()).unwrap());
+    handles.iter().for_each(quorate_rig::init);
+    let mut options = quorate::ClientOptions::new([host.clients_address().unwrap().to_string()]);
+    options.network = quorate::client::ClientNetwork::SharedMemory(device);
+    let client = quorate::Client::with_options(options).unwrap();
+
+    let (shards, mut count) = ([0, 1].map(|id| client.shard(id)), 0);
+    until("both have committed over shared memory", || {
+        let has_moved = shards.iter().all(|shard| shard.transport() == Some("shm"));
+        count += 1;
+        let replies = shards.each_ref().map(|shard| shard.propose(b"+"));
+        assert_eq!(replies.map(|it| it.wait().unwrap()), [count.to_string(), count.to_string()]);
+        has_moved
+    });
+}

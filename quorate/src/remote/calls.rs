@@ -30,6 +30,8 @@ use tokio::sync::Semaphore;
 /// The maximum number of in-flight requests per connection, each of which may be a batch. At this
 /// limit, the replica stops reading from the socket until a request completes.
 pub const IN_FLIGHT_MAX: usize = 1024;
+/// A connection has that limit once for each of its shards, up to this many times.
+const SHARES_MAX: usize = 16;
 /// The maximum number of feeds per client.
 pub const FEEDS_MAX: usize = 4096;
 /// The maximum length of a topic that a client can subscribe to.
@@ -108,6 +110,8 @@ pub struct Calls {
     principal: Principal,
     version: u8,
     is_sharded: bool,
+    /// Whether the hello has asked for something that this port never has.
+    is_refused: bool,
     /// Ordered by ID.
     shards: Vec<Shard>,
     client: PortClient,
@@ -167,6 +171,7 @@ impl Calls {
             principal,
             version,
             is_sharded: shard.is_some(),
+            is_refused: false,
             shards: Vec::new(),
             waker,
             letters: Vec::new(),
@@ -178,13 +183,14 @@ impl Calls {
         };
         if let Err(error) = calls.join(shard.unwrap_or(0)) {
             calls.output.push(&ReplicaMessage::refusal(0, &error.to_string()));
+            calls.is_refused = matches!(error, RouteError::NotSharded | RouteError::NoShard);
         }
         calls
     }
 
     /// Whether the connection should close after its output.
     pub(super) fn is_refused(&self) -> bool {
-        self.shards.is_empty()
+        self.is_refused
     }
 
     /// The position of the shard that request `id` is for, or where it belongs.
@@ -229,7 +235,8 @@ impl Calls {
     /// Whether to take another request.
     #[inline]
     fn has_room(&self) -> bool {
-        self.groups + self.queries.len() < IN_FLIGHT_MAX
+        // One stuck shard must not take the room of the others.
+        self.groups + self.queries.len() < IN_FLIGHT_MAX * self.shards.len().clamp(1, SHARES_MAX)
             && self.output.reply_bytes() < CONNECTION_REPLY_BYTES_MAX
     }
 
@@ -341,9 +348,13 @@ impl Calls {
             {
                 self.end(id, Err(Failure::Rejected(Reason::Forbidden)));
             }
-            ClientMessage::Subscribe { id, after, topic }
-                if topic.len() <= TOPIC_BYTES_MAX && self.subscribers.len() < FEEDS_MAX =>
+            // The client only counts the feeds of each shard.
+            ClientMessage::Subscribe { id, .. }
+                if self.subscribers.len() >= FEEDS_MAX * self.shards.len().min(SHARES_MAX) =>
             {
+                self.end(id, Err(Failure::Rejected(Reason::Busy)));
+            }
+            ClientMessage::Subscribe { id, after, topic } if topic.len() <= TOPIC_BYTES_MAX => {
                 self.subscribers.add(id, (replica.clone(), topic, after), self.client.waker(id));
             }
             ClientMessage::Ping { id } => match replica.availability() {
@@ -352,6 +363,13 @@ impl Calls {
                 }
                 _ => self.end(id, Ok(())),
             },
+            ClientMessage::Join { id } => {
+                self.leave(shard_of(id));
+                self.welcome(index);
+            }
+            ClientMessage::Cancel { id } if id == first_id(shard_of(id)) => {
+                self.leave(shard_of(id))
+            }
             ClientMessage::Cancel { id } => {
                 self.subscribers.remove(id);
                 if self.take_query(id) {
@@ -361,6 +379,16 @@ impl Calls {
             _ => return Err(Malformed),
         }
         Ok(0)
+    }
+
+    /// Ends the queries and the subscriptions of one shard.
+    fn leave(&mut self, shard: u16) {
+        self.queries
+            .iter()
+            .filter(|id| shard_of(**id) == shard)
+            .for_each(|id| self.client.cancel(*id));
+        self.queries.retain(|id| shard_of(*id) != shard);
+        self.subscribers.remove_all(first_id(shard)..=first_id(shard) + (first_id(1) - 1));
     }
 
     fn take_query(&mut self, id: u64) -> bool {

@@ -3,7 +3,9 @@
 use super::application::Identify;
 use super::batch::{Quota, Terms};
 use super::calls::TOPIC_BYTES_MAX;
+use super::connector::Connector;
 use super::driver::Driver;
+use super::family::{Family, Shards};
 use super::feeds::{FeedRequest, RemoteSource};
 use super::options::{ClientOptions, Prefer, nanos};
 use super::queue::{Lane, Queue, Request};
@@ -20,9 +22,6 @@ use quorate_replica::{
 use std::sync::Arc;
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
-
-/// How long a dropped client tries to end its sessions, which would otherwise expire.
-const FAREWELL: Nanos = Nanos::from_millis(1_000);
 
 /// The error returned when a client cannot be created.
 #[derive(Debug, thiserror::Error)]
@@ -62,15 +61,16 @@ pub enum ConnectError {
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
+    family: Arc<Family>,
     pub(super) terms: Terms,
 }
 
 #[derive(Debug)]
-struct Shared {
-    queue: Arc<Queue>,
+pub(super) struct Shared {
+    pub(super) queue: Arc<Queue>,
     quota: Arc<Quota>,
     /// `None` in a simulation.
-    thread: Option<Thread>,
+    pub(super) thread: Option<Thread>,
 }
 
 #[derive(Debug)]
@@ -119,19 +119,37 @@ impl Client {
     fn start(mut options: ClientOptions, target: Target) -> Result<Self, ConnectError> {
         let factor = TimeoutFactor::from_environment().map_err(ConnectError::Environment)?;
         options.lengthen_default_timeouts(factor);
-        let driver = Driver::new(options.clone(), target);
+        let connector = Connector::new(options.clone(), target);
+        let (shards, of_shards) = Shards::new(connector.clone());
+        let driver = Driver::new(connector);
         let (queue, link) = (driver.queue(), Arc::clone(&driver.shared));
         let runtime = IdleRuntime::new()?;
-        let run = move || runtime.run(driver.run());
+        let run = move || runtime.run(async { ((), ()) = tokio::join!(driver.run(), of_shards) });
         let id = quorate_ffi::thread::spawn("quorate-client", run)?.thread().id();
-        let thread = Thread { id, link, factor };
-        Ok(Self::of(queue, &options, Some(thread)))
+        Ok(Self::of(queue, &options, Some(Thread { id, link, factor }), Some(shards)))
     }
 
-    pub(super) fn of(queue: Arc<Queue>, options: &ClientOptions, thread: Option<Thread>) -> Self {
+    pub(super) fn of(
+        queue: Arc<Queue>,
+        options: &ClientOptions,
+        thread: Option<Thread>,
+        shards: Option<Shards>,
+    ) -> Self {
         let terms =
             Terms { timeout: nanos(options.timeout), is_explicit: false, application: None };
-        Self { shared: Arc::new(Shared { queue, quota: Arc::default(), thread }), terms }
+        let shared = Shared::new(queue, thread);
+        Self { family: Family::new(Arc::clone(&shared), shards), shared, terms }
+    }
+
+    /// Returns the client of shard `id`, if the addresses belong to `quorate-shards` hosts. This is
+    /// cheap, so you can call it for each request.
+    ///
+    /// All shards share this client's thread, and one connection to each host. Each finds its own
+    /// leader, and follows its shard to other hosts. Closing one closes no other, but closing the
+    /// client that you have created closes them all.
+    #[must_use]
+    pub fn shard(&self, id: u16) -> Self {
+        Self { shared: self.family.shard(id), family: Arc::clone(&self.family), terms: self.terms }
     }
 
     /// Returns a clone whose requests use `timeout` instead of [`ClientOptions::timeout`]. You can
@@ -256,7 +274,11 @@ impl Client {
     /// could not be ended within the timeout.
     #[must_use]
     pub fn close(&self) -> Pending<()> {
-        self.shared.close(Nanos(u64::MAX))
+        if Arc::ptr_eq(&self.shared, &self.family.first) {
+            self.family.close()
+        } else {
+            self.shared.close(Nanos(u64::MAX))
+        }
     }
 
     #[inline]
@@ -289,8 +311,7 @@ impl Client {
     }
 
     pub(super) fn push(&self, request: Request) {
-        self.shared.queue.push(request);
-        self.hand_back();
+        self.shared.push(request);
     }
 
     /// Call this before relying on the client's thread without a [`Waiter`].
@@ -316,7 +337,16 @@ pub(super) fn check_length(length: usize) -> Result<(), Reason> {
 }
 
 impl Shared {
-    fn close(&self, timeout_max: Nanos) -> Pending<()> {
+    pub(super) fn new(queue: Arc<Queue>, thread: Option<Thread>) -> Arc<Self> {
+        Arc::new(Self { queue, quota: Arc::default(), thread })
+    }
+
+    pub(super) fn push(&self, request: Request) {
+        self.queue.push(request);
+        self.hand_back();
+    }
+
+    pub(super) fn close(&self, timeout_max: Nanos) -> Pending<()> {
         let closed = self.queue.close(timeout_max);
         self.hand_back();
         closed
@@ -326,19 +356,10 @@ impl Shared {
         self.thread.iter().for_each(|thread| thread.link.hand_back());
     }
 
-    fn may_wait(&self) -> bool {
+    pub(super) fn may_wait(&self) -> bool {
         // A forked child has no thread to wait for.
         let is_other =
             |it: &Thread| it.id != std::thread::current().id() && it.link.is_own_process();
         may_block() && self.thread.as_ref().is_some_and(is_other)
-    }
-}
-
-impl Drop for Shared {
-    fn drop(&mut self) {
-        drop(self.close(FAREWELL));
-        if self.may_wait() {
-            self.queue.wait_until_closed();
-        }
     }
 }

@@ -2,37 +2,24 @@
 //! unless a caller does.
 
 use super::alarm::Alarm;
+use super::connector::{Connector, Upgrade};
 use super::link::Link;
-use super::options::ClientOptions;
-use super::pipe::{Medium, Pipe};
+use super::pipe::{Pipe, Watch};
 use super::queue::Queue;
 use super::shared_link::{SharedLink, WATCH_INTERVAL};
 use super::side_pipes::SidePipes;
 use super::state::{ClientState, Disconnect};
 use super::target::{Connected, Target};
-#[cfg(feature = "rdma")]
-use super::upgrade::{self, Dialer};
-use super::wire::{ReplicaMessage, StreamOffer};
+use super::wire::ReplicaMessage;
 use parking_lot::MappedMutexGuard;
 use quorate_consensus::Nanos;
 use quorate_replica::Reason;
 use std::future::poll_fn;
 use std::io;
-use std::net::IpAddr;
-use std::os::fd::RawFd;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
-use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
-
-/// Timeout for sending the last message.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Resolves to a faster connection to the same replica.
-type Upgrade = Pin<Box<dyn Future<Output = Pipe> + Send>>;
 
 /// What the client's thread does after a turn.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,12 +31,9 @@ enum Next {
 
 pub(super) struct Driver {
     pub(super) shared: Arc<SharedLink>,
-    options: ClientOptions,
-    target: Target,
-    #[cfg(feature = "rdma")]
-    dialer: Result<Dialer, String>,
+    connector: Connector,
     /// `None` while a caller serves the connection, so that replies don't wake this thread.
-    descriptor: Option<AsyncFd<RawFd>>,
+    descriptor: Option<Watch>,
     /// Whether a read may find something.
     is_readable: bool,
     /// The handshakes in progress, each with its address.
@@ -78,14 +62,12 @@ fn lock(shared: &SharedLink) -> MappedMutexGuard<'_, Link> {
 }
 
 impl Driver {
-    pub(super) fn new(options: ClientOptions, target: Target) -> Self {
-        let link = Link::new(ClientState::new(&options, crate::random()), options.spin);
+    pub(super) fn new(connector: Connector) -> Self {
+        let options = &connector.options;
+        let link = Link::new(ClientState::new(options, crate::random()), options.spin);
         Self {
             shared: Arc::new(SharedLink::new(link)),
-            target,
-            #[cfg(feature = "rdma")]
-            dialer: Dialer::new(&options),
-            options,
+            connector,
             descriptor: None,
             is_readable: false,
             dials: JoinSet::new(),
@@ -113,7 +95,9 @@ impl Driver {
             match link.end.take() {
                 Some(Disconnect::Close) => return Poll::Ready(self.detach(&mut link)),
                 // No replica will ever answer, so every deadline may as well have passed.
-                Some(Disconnect::Next(Reason::Stopped)) if let Target::Local(_) = self.target => {
+                Some(Disconnect::Next(Reason::Stopped))
+                    if let Target::Local(_) = self.connector.target =>
+                {
                     link.state.on_disconnect(Disconnect::Next(Reason::Stopped), shared.now());
                     link.state.on_time(Nanos(u64::MAX));
                     return Poll::Ready(None);
@@ -137,12 +121,8 @@ impl Driver {
             Poll::Pending
         });
 
-        let Some(mut pipe) = last.await else { return };
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while pipe.finish().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-            && Instant::now() < deadline
-        {
-            sleep(Duration::from_nanos(WATCH_INTERVAL.0)).await;
+        if let Some(pipe) = last.await {
+            pipe.close().await;
         }
     }
 
@@ -158,11 +138,7 @@ impl Driver {
     fn attach(&mut self, link: &mut Link, pipe: Pipe, now: Nanos) {
         (self.descriptor, self.upgrade) = (None, None);
         self.shared.take_back();
-        match &pipe.medium {
-            Medium::Socket(_) => {}
-            #[cfg(feature = "rdma")]
-            Medium::Stream(stream) => stream.set_waker(Arc::clone(&self.shared.bell).into()),
-        }
+        pipe.set_waker(&Arc::clone(&self.shared.bell).into());
         *link.state.queue.transport.lock() = Some(pipe.transport);
         link.attach(pipe, now);
     }
@@ -170,9 +146,7 @@ impl Driver {
     /// Returns whether the connection has had an event.
     fn poll_descriptor(&mut self, context: &mut Context<'_>) -> bool {
         let Some(descriptor) = &self.descriptor else { return false };
-        let [is_readable, is_writable] =
-            [descriptor.poll_read_ready(context), descriptor.poll_write_ready(context)]
-                .map(|event| event.map_ok(|mut event| event.clear_ready()).is_ready());
+        let [is_readable, is_writable] = descriptor.poll(context);
         self.is_readable |= is_readable;
         is_readable || is_writable
     }
@@ -205,7 +179,7 @@ impl Driver {
         }
         link.send(now);
         while let Some(address) = link.state.poll_side() {
-            let attempt = self.connect(&address, true, link.state.connect_timeout());
+            let attempt = self.connector.connect(&address, true, link.state.connect_timeout());
             self.sides.open(address, attempt);
         }
         let has_side_work = self.sides.send(&mut link.state, now, context);
@@ -228,28 +202,6 @@ impl Driver {
         }
     }
 
-    fn connect(
-        &mut self,
-        address: &str,
-        is_side: bool,
-        limit: Nanos,
-    ) -> impl Future<Output = io::Result<Connected>> + use<> {
-        self.options.reread_secret();
-        let mut options = self.options.clone();
-        options.is_side = is_side;
-        #[cfg(feature = "rdma")]
-        let required = upgrade::is_required(&options)
-            .then(|| (self.dialer.clone(), address.to_owned(), options.clone()));
-        let attempt = self.target.clone().connect(address.into(), options, limit);
-        async move {
-            #[cfg(feature = "rdma")]
-            if let Some((dialer, address, options)) = required.filter(|_| !is_side) {
-                return upgrade::require(dialer, attempt.await?, address, options).await;
-            }
-            attempt.await
-        }
-    }
-
     /// Starts the handshakes that are due, and takes the result of one. Returns whether there was
     /// any.
     fn poll_better_connection(
@@ -259,13 +211,17 @@ impl Driver {
         context: &mut Context<'_>,
     ) -> bool {
         while let Some(address) = link.state.poll_dial(now) {
-            let attempt = self.connect(&address, false, link.state.connect_timeout());
+            let attempt = self.connector.connect(&address, false, link.state.connect_timeout());
             self.dials.spawn(async { (address, attempt.await) });
         }
         if !self.dials.is_empty()
             && let Poll::Ready(Some(dialed)) = self.dials.poll_join_next(context)
         {
             let (address, made) = dialed.expect("a handshake does not panic");
+            // The shard may have moved to hosts that only other shards have told us of.
+            if let Target::Trunks(trunks) = &self.connector.target {
+                link.state.suggest(trunks.hosts());
+            }
             if link.state.on_greeting(&address, made.as_ref().map(|it| &it.welcome), now)
                 && let Ok(Connected { pipe, welcome, ip }) = made
                 && let ReplicaMessage::Welcome { streams, .. } = welcome
@@ -273,7 +229,7 @@ impl Driver {
                 let offer = streams.filter(|_| !pipe.is_stream());
                 self.dials = JoinSet::new();
                 self.attach(link, pipe, now);
-                self.upgrade = offer.and_then(|offer| self.begin_upgrade(address, (ip, offer)));
+                self.upgrade = offer.and_then(|offer| self.connector.upgrade(address, (ip, offer)));
             }
             return true;
         }
@@ -285,36 +241,29 @@ impl Driver {
         self.attach(link, pipe, now);
         true
     }
-
-    /// `None` unless this client supports a transport other than TCP.
-    fn begin_upgrade(&self, _address: String, _offer: (IpAddr, StreamOffer)) -> Option<Upgrade> {
-        #[cfg(feature = "rdma")]
-        if let Ok(dialer) = &self.dialer {
-            return Some(Box::pin(dialer.clone().upgrade(_address, _offer, self.options.clone())));
-        }
-        None
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Client;
     use crate::Replica;
     use crate::options::StorageBackend;
     use crate::remote::client::Thread;
     use crate::test_host::TimeoutFactor;
+    use crate::{Client, ClientOptions};
     use quorate_rig::machines::Counter;
-    use tokio::time::timeout;
+    use std::pin::Pin;
+    use std::time::Duration;
+    use tokio::time::{sleep, timeout};
 
     type Running = Pin<Box<dyn Future<Output = ()>>>;
 
     fn start(address: String) -> (Client, Running) {
         let options = ClientOptions::new([address]);
-        let driver = Driver::new(options.clone(), Target::Network);
+        let driver = Driver::new(Connector::new(options.clone(), Target::Network));
         let (id, link) = (std::thread::current().id(), Arc::clone(&driver.shared));
         let factor = TimeoutFactor::from_environment().unwrap();
-        let client = Client::of(driver.queue(), &options, Some(Thread { id, link, factor }));
+        let client = Client::of(driver.queue(), &options, Some(Thread { id, link, factor }), None);
         (client, Box::pin(driver.run()))
     }
 

@@ -1,7 +1,7 @@
 //! [`Link`] passes bytes between a client's state and its connection, on whichever thread has it.
 
 use super::options::nanos;
-use super::pipe::Pipe;
+use super::pipe::{Medium, Pipe};
 use super::pipeline::OUT_BYTES;
 use super::state::{ClientState, Disconnect};
 use quorate_consensus::Nanos;
@@ -97,7 +97,7 @@ impl Link {
         let is_polling = self.polls_stream(now);
         let pipe = self.pipe.as_mut().filter(|_| self.end.is_none())?;
         #[cfg(feature = "rdma")]
-        if let super::pipe::Medium::Stream(stream) = &mut pipe.medium
+        if let Medium::Stream(stream) = &mut pipe.medium
             && is_polling
             && !stream.has_input()
         {
@@ -107,6 +107,16 @@ impl Link {
         let known = pipe.incoming.len();
         let read = pipe.read();
         let end = match &read {
+            Err(error)
+                if let Medium::Channel(channel) = &pipe.medium
+                    && error.kind() == io::ErrorKind::Interrupted =>
+            {
+                *self.state.queue.transport.lock() = Some(channel.transport());
+                pipe.incoming.clear();
+                pipe.outgoing.clear();
+                self.state.on_disconnect(Disconnect::Upgrade, now);
+                return Some(true);
+            }
             Ok(_) => None,
             Err(error) => Some(failure(error)?),
         };

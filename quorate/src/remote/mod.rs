@@ -47,7 +47,9 @@ mod batch;
 mod calls;
 mod client;
 mod connection;
+mod connector;
 mod driver;
+mod family;
 mod feeds;
 mod handshake;
 mod input;
@@ -74,6 +76,7 @@ mod subscribers;
 mod target;
 mod threads;
 mod traffic;
+mod trunk;
 mod unnamed;
 #[cfg(feature = "rdma")]
 mod upgrade;

@@ -56,7 +56,8 @@ pub struct ClientOptions {
     /// default this is any. A typed client checks the name and the commands without this option.
     pub application_name: Option<String>,
     /// The shard to use, if the addresses belong to `quorate-shards` hosts. The client skips hosts
-    /// on which the shard is not open. The default is `None`, for unsharded replicas.
+    /// on which the shard is not open. The default is `None`. To use several shards, leave this
+    /// unset and call [`Client::shard`](crate::Client::shard).
     pub shard: Option<u16>,
     /// The timeout for each request, including retries. A request that times out is reported as
     /// rejected if it definitely was not executed, and as unknown otherwise. The default is 10 s,

@@ -1,6 +1,7 @@
 //! [`Pipe`], a client's connection after its handshake. It never blocks and needs no runtime, so
 //! any thread can use it.
 
+use super::trunk::Channel;
 use bytes::{Buf, BytesMut};
 #[cfg(feature = "rdma")]
 use quorate_transport_rdma::stream::Stream;
@@ -8,10 +9,14 @@ use quorate_transport_tcp::connections::shut_down;
 use quorate_transport_tcp::rustls::ClientConnection;
 use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use std::io::{self, BufRead, IoSlice, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::{Duration, Instant};
 use tokio::io::unix::AsyncFd;
 
+/// Timeout for sending the last message.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The space reserved in the read buffer whenever less than a quarter of this is free.
 const READ_BYTES: usize = 16 << 10;
 
@@ -22,12 +27,13 @@ pub(super) enum Medium {
     Socket(Arc<OwnedFd>),
     #[cfg(feature = "rdma")]
     Stream(Stream),
+    Channel(Channel),
 }
 
 impl Medium {
     /// Appends to `into`, and returns whether there may be more to read.
     fn read(&mut self, into: &mut BytesMut) -> io::Result<bool> {
-        if into.capacity() - into.len() < READ_BYTES / 4 {
+        if !matches!(self, Self::Channel(_)) && into.capacity() - into.len() < READ_BYTES / 4 {
             into.reserve(READ_BYTES);
         }
         let space = into.capacity() - into.len();
@@ -38,6 +44,7 @@ impl Medium {
             // Only a read that finds nothing makes the descriptor signal again.
             #[cfg(feature = "rdma")]
             Self::Stream(stream) => (stream.append_to(into)?, true),
+            Self::Channel(channel) => return channel.read(into).map(|()| false),
         };
         if count == 0 { Err(closed()) } else { Ok(has_more) }
     }
@@ -61,6 +68,7 @@ impl Write for Medium {
             }
             #[cfg(feature = "rdma")]
             Self::Stream(stream) => stream.write_vectored(pieces),
+            Self::Channel(channel) => channel.write(pieces),
         }
     }
 
@@ -69,23 +77,24 @@ impl Write for Medium {
     }
 }
 
-impl AsFd for Medium {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        match self {
-            Self::Socket(socket) => socket.as_fd(),
-            #[cfg(feature = "rdma")]
-            Self::Stream(stream) => stream.as_fd(),
+impl Drop for Medium {
+    fn drop(&mut self) {
+        if let Self::Socket(socket) = self {
+            shut_down(socket);
         }
     }
 }
 
-impl Drop for Medium {
-    fn drop(&mut self) {
-        match self {
-            Self::Socket(socket) => shut_down(socket),
-            #[cfg(feature = "rdma")]
-            Self::Stream(_) => {}
-        }
+/// A pipe's registration with the runtime. A channel needs none.
+pub(super) struct Watch(Option<AsyncFd<RawFd>>);
+
+impl Watch {
+    /// Returns whether the connection has become readable, and whether writable. If so, this does
+    /// not register the waker.
+    pub(super) fn poll(&self, context: &mut Context<'_>) -> [bool; 2] {
+        let Some(descriptor) = &self.0 else { return [false; 2] };
+        [descriptor.poll_read_ready(context), descriptor.poll_write_ready(context)]
+            .map(|event| event.map_ok(|mut event| event.clear_ready()).is_ready())
     }
 }
 
@@ -175,11 +184,36 @@ impl Pipe {
     }
 
     /// Has the runtime watch the connection. Drop the result before the pipe.
-    pub(super) fn register(&self) -> io::Result<AsyncFd<RawFd>> {
+    pub(super) fn register(&self) -> io::Result<Watch> {
+        let descriptor = match &self.medium {
+            Medium::Socket(socket) => socket.as_raw_fd(),
+            #[cfg(feature = "rdma")]
+            Medium::Stream(stream) => std::os::fd::AsFd::as_fd(stream).as_raw_fd(),
+            Medium::Channel(_) => return Ok(Watch(None)),
+        };
         #[allow(deprecated, reason = "the replacement is unsafe, and the pipe outlives this")]
-        AsyncFd::new(self.medium.as_fd().as_raw_fd())
+        Ok(Watch(Some(AsyncFd::new(descriptor)?)))
     }
 
+    /// Sets the waker for the events that no descriptor signals.
+    pub(super) fn set_waker(&self, waker: &Waker) {
+        match &self.medium {
+            Medium::Socket(_) => {}
+            #[cfg(feature = "rdma")]
+            Medium::Stream(stream) => stream.set_waker(waker.clone()),
+            Medium::Channel(channel) => channel.set_waker(waker),
+        }
+    }
+
+    /// Has the task woken for whatever happens from now on. Read and write after this.
+    pub(super) fn watch(&self, watch: &Watch, context: &mut Context<'_>) {
+        self.set_waker(context.waker());
+        if watch.poll(context) != [false; 2] && watch.poll(context) != [false; 2] {
+            context.waker().wake_by_ref();
+        }
+    }
+
+    /// Whether it may have input that its descriptor has not signalled.
     pub(super) fn is_stream(&self) -> bool {
         !matches!(self.medium, Medium::Socket(_))
     }
@@ -191,16 +225,26 @@ impl Pipe {
 
     /// Succeeds once all output will reach the replica even if this process exits. Until then, it
     /// fails with `WouldBlock`.
-    pub(super) fn finish(&mut self) -> io::Result<()> {
+    fn finish(&mut self) -> io::Result<()> {
         self.write()?;
         if let Some(encryption) = &mut self.encryption {
             encryption.session.send_close_notify();
             self.write()?;
         }
         match &mut self.medium {
-            Medium::Socket(_) => Ok(()),
+            Medium::Socket(_) | Medium::Channel(_) => Ok(()),
             #[cfg(feature = "rdma")]
             Medium::Stream(stream) => stream.deliver(),
+        }
+    }
+
+    /// Sends the last bytes, unless that takes too long.
+    pub(super) async fn close(mut self) {
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while self.finish().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+            && Instant::now() < deadline
+        {
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 }

@@ -33,6 +33,8 @@ pub(super) enum Request {
     Feed(u64, FeedRequest),
     /// The time for which to try to end the sessions, unless their timeout is shorter.
     Close(Nanos),
+    /// The client is used for its shards, so it only needs a connection while it has requests.
+    Rest,
 }
 
 /// How many commands and queries are queued, and how many were taken last time.
@@ -121,7 +123,7 @@ impl Queue {
             Request::Batch(_, batch) => batch.reject(Reason::Stopped),
             Request::Named(_, request) => request.refuse(Reason::Stopped),
             Request::Feed(_, request) => request.refuse(Reason::Stopped),
-            Request::Close(_) => {}
+            Request::Close(_) | Request::Rest => {}
         }
     }
 
@@ -132,6 +134,10 @@ impl Queue {
         if inner.backlog.requests > 0 {
             inner.backlog = Backlog { requests: 0, previous: inner.backlog.requests };
         }
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        self.inner.lock().is_closing
     }
 
     /// Takes no more requests. Resolves when no command is outstanding.
@@ -176,7 +182,7 @@ impl Inner {
                 Request::Batch(its, batch) if *its == lane => {
                     return batch.can_take(terms, content).then_some(batch);
                 }
-                Request::Batch(..) | Request::Feed(..) => {}
+                Request::Batch(..) | Request::Feed(..) | Request::Rest => {}
                 Request::Named(..) | Request::Close(_) => return None,
             }
         }

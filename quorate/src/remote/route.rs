@@ -27,6 +27,8 @@ struct Address {
     text: String,
     /// The replica there, once known.
     node: Option<NodeId>,
+    /// The member that has published it.
+    publisher: Option<NodeId>,
     is_dialing: bool,
     /// Whether it has failed in this round.
     has_failed: bool,
@@ -63,6 +65,8 @@ pub(super) struct Route {
     /// The address of the current connection, or of the last one.
     current: usize,
     search: Option<Search>,
+    /// Whether to search only while there are requests.
+    pub(super) is_resting: bool,
     /// Whether an address has failed since a replica last carried out a request.
     has_failures: bool,
     pub(super) leader: Option<NodeId>,
@@ -87,6 +91,7 @@ impl Route {
             configuration: 0,
             current,
             search: Some(Search::new(Some(current))),
+            is_resting: false,
             has_failures: false,
             leader: None,
             moved_at: None,
@@ -145,7 +150,8 @@ impl Route {
     #[inline]
     pub(super) fn dial_due(&self, has_requests: impl FnOnce() -> bool) -> Option<Nanos> {
         let Some(search) = &self.search else { return self.next_move().map(|(_, at)| at) };
-        let at = if has_requests() { search.at } else { search.at.max(search.idle_at) };
+        let idle_at = (!self.is_resting).then(|| search.at.max(search.idle_at));
+        let at = if has_requests() { search.at } else { idle_at? };
         self.addresses.iter().any(|address| !address.is_dialing).then_some(at)
     }
 
@@ -273,10 +279,17 @@ impl Route {
                 self.search.iter_mut().for_each(|search| search.first = None);
             }
         }
-        for text in published() {
-            if !text.is_empty() && self.index_of(text).is_none() {
-                self.addresses.push(Address { text: text.clone(), ..Address::default() });
+        cluster.members.iter().for_each(|(node, text)| self.add(text, Some(*node)));
+    }
+
+    /// Learns an address, and perhaps the member that has published it.
+    pub(super) fn add(&mut self, text: &str, publisher: Option<NodeId>) {
+        match self.index_of(text) {
+            Some(index) if publisher.is_some() => self.addresses[index].publisher = publisher,
+            None if !text.is_empty() => {
+                self.addresses.push(Address { text: text.into(), publisher, ..Address::default() });
             }
+            _ => {}
         }
     }
 
@@ -305,10 +318,17 @@ impl Route {
         self.addresses.iter().all(|address| !address.is_dialing).then_some((index, at))
     }
 
-    /// The leader's addresses, or else those that have not answered yet.
+    /// Where we have met the leader, or else what it has published, or else all that have not
+    /// answered yet.
     fn leader_addresses(&self) -> impl Iterator<Item = usize> {
-        let node = self.leader.filter(|_| self.addresses.iter().any(|it| it.node == self.leader));
-        (0..self.addresses.len()).filter(move |index| self.addresses[*index].node == node)
+        let rank = |it: &Address| match it.node {
+            Some(_) => (it.node == self.leader).then_some(0),
+            None if it.publisher == self.leader && it.error.is_none() => Some(1),
+            None => Some(2),
+        };
+        let best = self.addresses.iter().filter_map(rank).min();
+        (0..self.addresses.len())
+            .filter(move |index| best.is_some() && rank(&self.addresses[*index]) == best)
     }
 
     fn on_move(&mut self, now: Nanos) {

@@ -188,7 +188,9 @@ impl SharedLink {
         }
         let guard = self.link.lock();
         let is_free = !self.has_poller.load(SeqCst) && !self.is_working.load(SeqCst);
-        guard.as_ref()?.open_pipe().filter(|_| is_free)?;
+        // Only the client's thread reads a trunk.
+        let is_own = |pipe: &&Pipe| !matches!(pipe.medium, Medium::Channel(_));
+        guard.as_ref()?.open_pipe().filter(is_own).filter(|_| is_free)?;
         Some(guard)
     }
 
@@ -226,8 +228,7 @@ impl SharedLink {
                     // compared with a wait this long.
                     MutexGuard::unlocked(guard, || wait_for(&socket, has_output)).then_some(())?;
                 }
-                #[cfg(feature = "rdma")]
-                Medium::Stream(_) => {
+                _ => {
                     link.polls_stream(now).then_some(())?;
                     MutexGuard::unlocked(guard, pause);
                 }

@@ -1,19 +1,17 @@
 //! [`SidePipes`] carries the bytes of a client's [side connections](super::sides).
 
-use super::pipe::Pipe;
+use super::pipe::{Pipe, Watch};
 use super::state::ClientState;
 use super::target::Connected;
 use quorate_consensus::Nanos;
 use std::io;
-use std::os::fd::RawFd;
 use std::task::{Context, Poll};
-use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
 
 struct SidePipe {
     address: String,
     /// This is dropped before the pipe.
-    descriptor: AsyncFd<RawFd>,
+    watch: Watch,
     pipe: Pipe,
 }
 
@@ -58,16 +56,15 @@ impl SidePipes {
         now: Nanos,
         context: &mut Context<'_>,
     ) {
-        self.retain(state, now, |state, SidePipe { address, descriptor, pipe }| {
-            while let Poll::Ready(event) = descriptor.poll_read_ready(context) {
-                let read = event?.try_io(|_| pipe.read());
-                if !state.on_side_input(address, &mut pipe.incoming, now)
-                    || matches!(read, Ok(Err(_)))
-                {
+        self.retain(state, now, |state, SidePipe { address, watch, pipe }| {
+            pipe.watch(watch, context);
+            loop {
+                let read = pipe.read();
+                if !state.on_side_input(address, &mut pipe.incoming, now) {
                     return Ok(false);
                 }
+                read?;
             }
-            Ok(true)
         });
     }
 
@@ -80,14 +77,9 @@ impl SidePipes {
         now: Nanos,
         context: &mut Context<'_>,
     ) -> bool {
-        self.retain(state, now, |state, SidePipe { address, descriptor, pipe }| {
+        self.retain(state, now, |state, SidePipe { address, pipe, .. }| {
             let stays = state.poll_side_transmit(address, &mut pipe.outgoing, now);
-            while pipe.has_output()
-                && let Poll::Ready(event) = descriptor.poll_write_ready(context)
-            {
-                event?.try_io(|_| pipe.write()).unwrap_or(Ok(()))?;
-            }
-            Ok(stays)
+            if stays { pipe.write().map(|()| true) } else { Ok(false) }
         });
         if self.dials.is_empty() {
             return false;
@@ -95,10 +87,10 @@ impl SidePipes {
         let Poll::Ready(Some(dialed)) = self.dials.poll_join_next(context) else { return false };
         let (address, made) = dialed.expect("a handshake does not panic");
         if let Ok(Connected { pipe, welcome, .. }) = made
-            && let Ok(descriptor) = pipe.register()
+            && let Ok(watch) = pipe.register()
             && state.on_side_greeting(&address, &welcome, now)
         {
-            self.open.push(SidePipe { address, descriptor, pipe });
+            self.open.push(SidePipe { address, watch, pipe });
         } else {
             state.on_side_closed(&address, now);
         }

@@ -108,7 +108,7 @@ impl ClientState {
     #[must_use]
     pub fn with_client(options: &ClientOptions, random: u64) -> (Self, Client) {
         let state = Self::new(options, random);
-        let client = Client::of(Arc::clone(&state.queue), options, None);
+        let client = Client::of(Arc::clone(&state.queue), options, None, None);
         (state, client)
     }
 
@@ -184,6 +184,7 @@ impl ClientState {
             }
             Request::Named(key, request) => self.named.on_request(key, request, now),
             Request::Feed(key, request) => self.feeds.on_request(key, request, now),
+            Request::Rest => self.route.is_resting = true,
             Request::Close(timeout_max) => {
                 self.is_closing = true;
                 self.unnamed.pipeline.failure = None;

@@ -41,6 +41,10 @@ impl Subscribers {
         }
     }
 
+    pub(super) fn remove_all(&mut self, ids: std::ops::RangeInclusive<u64>) {
+        self.all.extract_if(ids, |_, _| true).for_each(drop);
+    }
+
     pub(super) fn on_woken(&mut self, id: u64) {
         self.ready.push_back(id);
     }

@@ -5,6 +5,7 @@ use super::connection;
 use super::handshake::{Greeting, Guard};
 use super::options::ClientOptions;
 use super::pipe::{Medium, Pipe};
+use super::trunk::Trunks;
 use super::wire::ReplicaMessage;
 use crate::sockets::Duplex;
 use quorate_consensus::Nanos;
@@ -27,11 +28,13 @@ pub(super) struct Connected {
 }
 
 /// What a client connects to.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) enum Target {
     Network,
     /// The replica in this process, whatever the address.
     Local(Handle),
+    /// The connections that all shards share, for which [`Trunks::connect`] is called instead.
+    Trunks(Arc<Trunks>),
 }
 
 impl Target {

@@ -12,6 +12,7 @@
 //!            7 subscribe body = position (20 bytes), topic
 //!            8 ping    no body
 //!            9 check   body = session u64*
+//!           10 join    no body: a cancel, which is answered with the shard's welcome
 //! replica:   1 welcome body = version u8, node u16, leader u16, command_bytes_max u32,
 //!                             election_timeout_us u32, cluster u64, configuration u64, count u16,
 //!                             count * (node u16, length u16, client address),
@@ -33,7 +34,8 @@
 //!
 //! On a connection to a host of shards, the top 16 bits of an ID are the shard. The first request
 //! for a shard other than the hello's is preceded by that shard's welcome, whose ID has no other
-//! bits. If the shard is not there, only that request is refused.
+//! bits. If the shard is not there, only that request is refused. A cancel with the welcome's ID
+//! ends all of the shard's queries and subscriptions.
 //!
 //! All integers are little endian, and node 0 means none. Outcomes can arrive in any order, so each
 //! carries the ID of its request. A subscription gets events until it has used up its window, and
@@ -103,6 +105,7 @@ pub enum ClientMessage {
     Subscribe { id: u64, after: Position, topic: String },
     Ping { id: u64 },
     Check { id: u64, sessions: Bytes },
+    Join { id: u64 },
 }
 
 /// A message from a replica.
@@ -286,6 +289,7 @@ impl ClientMessage {
             | Self::Open { id, .. }
             | Self::Subscribe { id, .. }
             | Self::Ping { id }
+            | Self::Join { id }
             | Self::Check { id, .. } => id,
         }
     }
@@ -323,6 +327,7 @@ impl ClientMessage {
                 out.put_slice(topic.as_bytes());
             }),
             Self::Ping { id } => frame(out, 8, *id, |_| {}),
+            Self::Join { id } => frame(out, 10, *id, |_| {}),
             Self::Check { id, sessions } => frame(out, 9, *id, |out| out.put_slice(sessions)),
         }
     }
@@ -359,6 +364,7 @@ impl ClientMessage {
                 topic: String::from_utf8(body.into()).ok()?,
             }),
             8 if body.is_empty() => Some(Self::Ping { id }),
+            10 if body.is_empty() => Some(Self::Join { id }),
             9 if body.len().is_multiple_of(8) => Some(Self::Check { id, sessions: body }),
             _ => None,
         }
@@ -571,6 +577,16 @@ fn take_reason(body: &mut Bytes) -> Option<Reason> {
         EVENTS_UNDONE => Some(Reason::EventsUndone { resume: take_position(body)? }),
         code => REASONS.get(usize::from(code) - 1).cloned(),
     }
+}
+
+/// The ID and the whole length of the replica's frame at the start of `bytes`, once its header is
+/// there.
+pub(super) fn peek_frame(mut bytes: &[u8]) -> Result<Option<(u64, usize)>, Malformed> {
+    if bytes.len() < HEADER_BYTES {
+        return Ok(None);
+    }
+    let (length, _kind, id) = (bytes.get_u32_le() as usize + 4, bytes.get_u8(), bytes.get_u64_le());
+    if length < HEADER_BYTES { Err(Malformed) } else { Ok(Some((id, length))) }
 }
 
 #[inline]

@@ -127,7 +127,12 @@ impl ClientState {
         if self.is_connected {
             return tracing::debug!(%reason, "the client stays with its replica");
         }
-        if is_refusal && self.locked_out.is_none() {
+        // One host lacks most shards, and all of them refuse a client that has selected none.
+        if is_refusal
+            && self.route.have_all_failed()
+            && self.has_requests()
+            && self.locked_out.is_none()
+        {
             tracing::warn!(%reason, "a replica has refused this client, which keeps trying");
             self.locked_out = Some((now, reason.clone()));
         }
@@ -144,6 +149,11 @@ impl ClientState {
             self.feeds.end_where(|_| Some(why.clone()));
         }
         self.on_error(reason);
+    }
+
+    /// Adds addresses at which to look for a replica.
+    pub(in crate::remote) fn suggest(&mut self, addresses: Vec<String>) {
+        addresses.iter().for_each(|address| self.route.add(address, None));
     }
 
     pub(super) fn on_error(&mut self, reason: Reason) {

@@ -21,6 +21,7 @@ fn client_messages() -> Vec<ClientMessage> {
         ClientMessage::Hello { versions, shard: Some(2), is_side: false },
         ClientMessage::Hello { versions, shard: None, is_side: true },
         ClientMessage::Check { id: 9, sessions: Bytes::from_static(&[1; 16]) },
+        ClientMessage::Join { id: first_id(3) },
     ]
 }
 
