@@ -63,7 +63,7 @@ async fn commands_are_rejected_until_the_log_is_applied() {
         );
         let mut reply = Err(SubmitError::NoLeader);
         while matches!(reply, Err(SubmitError::NoLeader | SubmitError::NoCluster)) {
-            reply = backend.read(0, quorate::Bytes::new(), Freshness::Linearizable).await;
+            reply = backend.read(0, &[], Freshness::Linearizable).await;
         }
         assert_eq!(reply, Err(SubmitError::Loading));
         assert!(replica.handle().status().applied_slot.0 < 3_000, "the reply waited for the log");
