@@ -49,17 +49,17 @@ fn until_others_are_left_alone(shards: &[Vec<Handle>]) {
 #[test]
 fn idle_shards_run_no_turns_for_an_active_one_and_wake_up_for_their_own_commands() {
     let directory = tempfile::tempdir().unwrap();
-    let (_hosts, shards) = start(&directory.path().join("device"), 4);
+    let device = directory.path().join("device");
+    let (_hosts, shards) = start(&device, 4);
     until_others_are_left_alone(&shards);
     for handles in &shards[1..] {
         assert_eq!(handles[1].propose(b"+").wait().unwrap(), "2");
     }
+    // A process can only use one such file.
+    check_that_shards_of_a_client_move_together(device);
 }
 
-#[test]
-fn shards_of_a_client_move_to_shared_memory_together() {
-    let directory = tempfile::tempdir().unwrap();
-    let device = directory.path().join("device");
+fn check_that_shards_of_a_client_move_together(device: std::path::PathBuf) {
     let builder = Replica::builder(1).members(loopback_addresses(1)).clients("127.0.0.1:0");
     let builder = builder.storage_backend(StorageBackend::Memory).shared_memory(&device);
     let host = Host::start(builder).unwrap();

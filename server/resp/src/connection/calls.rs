@@ -222,20 +222,6 @@ where
             && self.account.fits(self.held_bytes() + replies.len())
     }
 
-    /// Repeats reads whose replies were of no use, or that have failed with `error`.
-    pub(super) async fn call_again(
-        &mut self,
-        calls: &mut Calls,
-        error: Option<SubmitError>,
-    ) -> io::Result<CallResult> {
-        if let Some(error) = error
-            && !self.wait_to_retry(&error, &mut None).await?
-        {
-            return Ok(Err(error).into());
-        }
-        self.call_next(calls).await
-    }
-
     /// Makes the next call for the batch's commands.
     pub(super) async fn call_next(&mut self, calls: &mut Calls) -> io::Result<CallResult> {
         calls.take_frames(&mut self.batch);
@@ -474,6 +460,27 @@ where
         }
     }
 
+    /// Reads ahead while the backend answers.
+    async fn read_once(
+        &mut self,
+        count: usize,
+        queries: &[u8],
+        freshness: Freshness,
+    ) -> Result<Bytes, SubmitError> {
+        let mut answered = pin!(self.backend.read(count, queries, freshness));
+        let batch_bytes = 2 * self.batch_bytes;
+        while self.io.has_more_input {
+            tokio::select! {
+                biased;
+                result = &mut answered => return result,
+                read = read_ahead(&mut self.io, &mut self.account, batch_bytes) => {
+                    self.io.has_ended |= read.is_err();
+                }
+            }
+        }
+        answered.await
+    }
+
     /// Executes reads. If there is no memory for the replies, the reads are retried once memory is
     /// available. They are also retried, at most once, if they may have overtaken a subscription
     /// (see `pubsub/position.rs`).
@@ -489,21 +496,12 @@ where
             Some(trial) => (1, trial, Freshness::Linearizable),
             None => (count, queries, self.session.freshness),
         };
-        let mut starts = Some(self.backend.broker().starts());
+        let (mut first, starts) = self.first_read.take().map(|it| *it).unzip();
+        let mut starts = Some(starts.unwrap_or_else(|| self.backend.broker().starts()));
         loop {
-            let mut answered = pin!(self.backend.read(count, queries, freshness));
-            let result = loop {
-                if !self.io.has_more_input {
-                    break answered.await;
-                }
-                let batch_bytes = 2 * self.batch_bytes;
-                tokio::select! {
-                    biased;
-                    result = &mut answered => break result,
-                    read = read_ahead(&mut self.io, &mut self.account, batch_bytes) => {
-                        self.io.has_ended |= read.is_err();
-                    }
-                }
+            let result = match first.take() {
+                Some(result) => result,
+                None => self.read_once(count, queries, freshness).await,
             };
             if let Some(starts) = starts.take()
                 && result.is_ok()

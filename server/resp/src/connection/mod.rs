@@ -32,7 +32,7 @@ use crate::session::{Flow, RedisSession};
 use crate::settings::Settings;
 use crate::wire::parser::Parser;
 use crate::wire::writer::Writer;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use calls::Calls;
 use duplex::{BUSY_READ_BYTES, Duplex, IDLE_READ_BYTES, Progress};
 use outage::{AfterFailure, SETTLE_TIME, Stage};
@@ -88,6 +88,8 @@ pub struct Connection<S, B> {
     is_queue_busy: bool,
     /// When this timer fires, a pending write starts checking the socket for EOF.
     watch_timer: Option<Pin<Box<Sleep>>>,
+    /// The result of a plain read that needs more care, and the broker's starts before it.
+    first_read: Option<Box<(Result<Bytes, SubmitError>, u64)>>,
     shutdown: Shutdown,
 }
 
@@ -130,6 +132,7 @@ where
             stage: Stage::New,
             is_queue_busy: false,
             watch_timer: None,
+            first_read: None,
             shutdown: Shutdown::new(shutdown),
         }
     }
@@ -413,8 +416,10 @@ where
             let (starts, freshness) = (self.backend.broker().starts(), self.session.freshness);
             match self.backend.read(self.batch.count, &self.batch.commands, freshness).await {
                 Ok(replies) if self.may_use(&replies, starts) => Ok(replies).into(),
-                // Reads are safe to repeat, but a failure must not take twice as long.
-                result => Box::pin(self.call_again(&mut calls, result.err())).await?,
+                result => {
+                    self.first_read = Some(Box::new((result, starts)));
+                    Box::pin(self.call_next(&mut calls)).await?
+                }
             }
         } else {
             self.call_next(&mut calls).await?
