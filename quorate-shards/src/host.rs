@@ -28,6 +28,7 @@ fn shard_options(options: &mut NodeOptions) {
     options.unstable.cache_bytes_max = 1 << 20;
     options.checkpoint_log_bytes = 8 << 20;
     options.log_tail_bytes = 2 << 20;
+    options.event_bytes_max = Some(4 << 20);
 
     // When all shards are active, a heartbeat waits for every other shard to run, on both hosts.
     options.heartbeat_interval = Duration::from_millis(100);
@@ -39,9 +40,6 @@ fn shard_options(options: &mut NodeOptions) {
 
 /// Number of threads that run fsyncs for all shards.
 const SYNC_THREADS: usize = 4;
-
-/// Default size of a shard's log segments. Even an empty log preallocates two of them.
-const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Runs many replicated state machines, called shards, in one process.
 ///
@@ -93,7 +91,7 @@ impl Host {
     /// Returns a [`StartError`] if the options are invalid or not supported for shards, or if the
     /// transport, the client port or a thread cannot be started.
     pub fn start(builder: Builder) -> Result<Self, StartError> {
-        let mut builder = Template::new(builder, shard_options, SEGMENT_BYTES)?;
+        let mut builder = Template::new(builder, shard_options)?;
         let _span = replica_span(builder.node(), None).entered();
         let options = builder.node_options(builder.members())?;
         if options.dedicated_core.is_some() {
@@ -127,9 +125,10 @@ impl Host {
         let syncs = SyncPool::start(SYNC_THREADS)?;
         let handles = Handles::default();
         let listener = builder.listen(handles.clone())?;
+        let (spin, eligibility) = (options.unstable.spin, options.internal.leader_eligible);
         Ok(Self {
             listener,
-            runner: HostRunner::start(multiplexer, options.unstable.spin)?,
+            runner: HostRunner::start_watching(multiplexer, spin, eligibility)?,
             syncs,
             handles,
             cpus: CpuMask::current(),

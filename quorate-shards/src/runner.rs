@@ -4,7 +4,7 @@ use super::links::{Multiplexer, ShardError, ShardId, ShardTransport};
 use super::scheduler::{Control, Scheduler};
 use quorate_consensus::NodeId;
 use quorate_replica::threads::{Driver, Hosted, Polling};
-use quorate_replica::{Handle, Node};
+use quorate_replica::{Handle, LeaderEligibility, Node};
 use std::time::{Duration, Instant};
 
 /// Runs many replicas on one thread.
@@ -26,7 +26,16 @@ impl HostRunner {
     /// # Errors
     /// Fails if the thread cannot be created.
     pub fn start(multiplexer: Multiplexer, spin: Duration) -> std::io::Result<Self> {
+        Self::start_watching(multiplexer, spin, LeaderEligibility::default())
+    }
+
+    pub(super) fn start_watching(
+        multiplexer: Multiplexer,
+        spin: Duration,
+        eligibility: LeaderEligibility,
+    ) -> std::io::Result<Self> {
         let (mut shards, control) = Scheduler::new(multiplexer);
+        shards.watch(eligibility);
         shards.close_on_threads();
         let start = Instant::now();
         let driver = Driver::start("quorate-host", shards, None, start, Polling::Adaptive(spin))?;

@@ -27,7 +27,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Nanos, NodeId};
 use quorate_ffi::thread::Background;
 use quorate_replica::threads::{Hosted, Parking, Replicas};
-use quorate_replica::{Clock, Node, Task, Turn};
+use quorate_replica::{Clock, LeaderEligibility, Node, Task, Turn};
 use quorate_transport::Wake;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -114,6 +114,11 @@ pub struct Scheduler {
     /// The threads that drop shards; `None` in the simulator.
     closing: Option<Vec<Background>>,
     now: Nanos,
+    /// Quiescent shards don't ask this themselves.
+    eligibility: LeaderEligibility,
+    /// Its last answer, and when to ask again.
+    was_eligible: bool,
+    eligibility_due: Nanos,
     /// Whether the scheduler ends with its last shard.
     is_ending: bool,
 }
@@ -214,6 +219,9 @@ impl Replicas for Scheduler {
         let received = self.multiplexer.poll(clock.now);
         // The poll may have consumed an order's wake-up.
         self.process_orders();
+        if clock.now >= self.eligibility_due {
+            self.check_eligibility();
+        }
 
         // Collect all wake-ups before starting any shard, so that each shard sees whatever woke it.
         // Shards that become ready in the meantime run in the next iteration, after we have polled
@@ -273,7 +281,7 @@ impl Replicas for Scheduler {
     fn end_turn(&mut self, mut busy: bool) -> Turn {
         busy |= self.end_shards();
         self.multiplexer.flush();
-        let latest = self.now + PARK_MAX;
+        let latest = self.eligibility_due.min(self.now + PARK_MAX);
         let next = self.timers.first().map_or(latest, |(due, _)| latest.min(*due));
         Turn { busy, next }
     }
@@ -326,6 +334,9 @@ impl Scheduler {
             ended: None,
             closing: None,
             now: Nanos(0),
+            eligibility: LeaderEligibility::default(),
+            was_eligible: true,
+            eligibility_due: Nanos::MAX,
             is_ending: false,
         };
         (scheduler, Control { multiplexer, ready, orders, wakers: Mutex::default() })
@@ -334,6 +345,20 @@ impl Scheduler {
     /// From now on, drop each stopped shard on a separate thread.
     pub(super) fn close_on_threads(&mut self) {
         self.closing = Some(Vec::new());
+    }
+
+    /// From now on, wake all shards when the answer of `eligibility` changes.
+    pub(super) fn watch(&mut self, eligibility: LeaderEligibility) {
+        self.eligibility_due = if eligibility.may_change() { self.now } else { Nanos::MAX };
+        self.eligibility = eligibility;
+    }
+
+    fn check_eligibility(&mut self) {
+        self.eligibility_due = self.now + LeaderEligibility::IDLE_INTERVAL;
+        let is_eligible = self.eligibility.get();
+        if std::mem::replace(&mut self.was_eligible, is_eligible) != is_eligible {
+            self.shards.values().for_each(|shard| shard.waker.wake());
+        }
     }
 
     /// Whether any shard was woken, in which case the next iteration should start immediately.

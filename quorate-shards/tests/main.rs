@@ -9,6 +9,7 @@ mod disasters;
 mod hosts;
 mod logs;
 mod members;
+mod parity;
 mod runner;
 mod scheduling;
 mod shared_memory;

@@ -3,6 +3,7 @@
 //! A running replica writes a backup with [`crate::Handle::backup`]. The functions in this module
 //! work on the resulting file and don't need a running replica.
 
+use crate::builder::SHARD_SEGMENT_BYTES;
 use crate::{ApplicationIdentity, Builder, StartError, random};
 pub use quorate_pmem_log::CheckpointId;
 use quorate_pmem_log::{BlockStream, LogOptions};
@@ -159,8 +160,34 @@ pub fn check_replacement_with(
 /// # Errors
 /// Fails if the backup is corrupt or one of the directories cannot be used. In that case, all the
 /// directories are left empty.
-pub fn restore(backup: impl Read, replicas: &[Builder]) -> Result<RestoredBackup, StartError> {
-    Ok(quorate_replica::restore(backup, &directories(replicas)?, random)?)
+pub fn restore(mut backup: impl Read, replicas: &[Builder]) -> Result<RestoredBackup, StartError> {
+    let mut logs = directories(replicas)?;
+    let mut start = Recorded { input: &mut backup, bytes: Vec::new() };
+    // A log keeps its segment size, so a shard's backup in a shard's directory needs a shard's.
+    let is_for_shard = |log: &LogOptions| {
+        log.directory.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"shard-"))
+    };
+    if logs.iter().any(is_for_shard)
+        && identify(&mut start, None).map_err(RestoreError::Backup)?.1.shard.is_some()
+    {
+        for (log, replica) in logs.iter_mut().zip(replicas) {
+            log.segment_bytes = replica.segment_bytes.unwrap_or(SHARD_SEGMENT_BYTES);
+        }
+    }
+    let start = start.bytes;
+    Ok(quorate_replica::restore(start.chain(backup), &logs, random)?)
+}
+
+/// A reader that keeps what it has read.
+struct Recorded<R> {
+    input: R,
+    bytes: Vec<u8>,
+}
+
+impl<R: Read> Read for Recorded<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.input.read(into).inspect(|count| self.bytes.extend_from_slice(&into[..*count]))
+    }
 }
 
 /// Like [`restore`], but for state that comes from somewhere other than a Quorate backup.

@@ -24,6 +24,8 @@ use std::sync::Arc;
 
 /// Default size of a log segment.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
+/// The same for a shard. Even an empty log preallocates two segments.
+pub(crate) const SHARD_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Configures and starts a [`Replica`]. Create one with [`Replica::builder`].
 ///
@@ -457,9 +459,9 @@ impl Builder {
 
     /// Sets a callback that decides whether this replica may be the leader.
     ///
-    /// `is_eligible` is called about fifty times per second on the replica's thread. While it
-    /// returns `false`, the replica doesn't start elections, and it hands over leadership if it is
-    /// the leader. If the callback panics, the replica is treated as eligible.
+    /// `is_eligible` is called on the replica's thread, about fifty times per second, or ten while
+    /// the replica is idle. While it returns `false`, the replica doesn't start elections, and it
+    /// hands over leadership if it is the leader. If the callback panics, the replica is eligible.
     #[must_use]
     pub fn leader_eligible(
         mut self,
@@ -573,8 +575,6 @@ impl Builder {
         let fresh = Incarnation(crate::random());
         let (log, recovered) =
             Log::open_with(medium, &log_options, fresh, wake, SyncDriver::Thread, needed)?;
-        #[cfg(feature = "client")]
-        let options = self.with_client_address(options);
         let spin = options.unstable.spin;
         let node = Node::new(options, transport, log, recovered, Box::new(machine))?;
         let name = self.service_name.clone();
@@ -731,6 +731,10 @@ impl Builder {
             return Err(StartError::option("member_data", message));
         }
         options.internal.addresses = self.addresses_of(named);
+        #[cfg(feature = "client")]
+        {
+            options.internal.client_address = self.announced_client_address();
+        }
 
         for change in &self.adjustments.0 {
             change(&mut options);

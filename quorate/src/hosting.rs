@@ -11,12 +11,8 @@ use quorate_transport::Transport;
 pub struct Template(Builder);
 
 impl Template {
-    /// Creates a template. `defaults` and `segment_bytes` apply unless the builder overrides them.
-    pub fn new(
-        mut builder: Builder,
-        defaults: fn(&mut NodeOptions),
-        segment_bytes: u64,
-    ) -> Result<Self, OptionError> {
+    /// Creates a template. `defaults` apply unless the builder overrides them.
+    pub fn new(mut builder: Builder, defaults: fn(&mut NodeOptions)) -> Result<Self, OptionError> {
         if builder.front_end.is_some() {
             return Err(OptionError::new(
                 "front_end",
@@ -40,7 +36,7 @@ impl Template {
         if builder.options.is_none() {
             builder.adjustments.0.insert(0, Box::new(defaults));
         }
-        builder.segment_bytes.get_or_insert(segment_bytes);
+        builder.segment_bytes.get_or_insert(crate::builder::SHARD_SEGMENT_BYTES);
         Ok(Self(builder))
     }
 

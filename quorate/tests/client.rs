@@ -321,7 +321,7 @@ impl Router for ThreadProbe {
 
 fn port_template(threads: usize) -> Template {
     let builder = Replica::builder(1).clients("127.0.0.1:0").client_threads(threads);
-    Template::new(builder, |_| {}, 1 << 20).unwrap()
+    Template::new(builder, |_| {}).unwrap()
 }
 
 #[test]

@@ -134,8 +134,8 @@ pub struct NodeOptions {
     /// entries are trimmed anyway. Default: 4 GiB.
     pub retained_log_bytes_max: u64,
     /// How many bytes of the newest [events](crate::Context::emit) to keep for subscribers, in
-    /// memory and in each checkpoint. Default: 64 MiB, or 4 MiB for a durable state machine, which
-    /// stores them with each commit.
+    /// memory and in each checkpoint. Default: 64 MiB, or 4 MiB for a shard, and for a durable
+    /// state machine, which stores them with each commit.
     pub event_bytes_max: Option<usize>,
     /// The bandwidth limit for checkpoints in bytes per second, for reads and writes combined; 0
     /// means no limit. It is lifted while a snapshot goes to a peer and nothing is being written,
@@ -229,9 +229,9 @@ pub struct Internals {
     /// The address at which remote clients reach this replica. It is announced to the peers, and
     /// used whenever the configuration has no client address for this replica.
     pub client_address: Option<String>,
-    /// Decides whether this replica may lead. It is called about 50 times per second, or once a
-    /// minute while the replica is quiescent (any request wakes it up). An ineligible replica hands
-    /// over leadership and does not campaign, but still votes.
+    /// Decides whether this replica may lead. An ineligible replica hands over leadership and does
+    /// not campaign, but still votes. A quiescent shard relies on its host to wake it when the
+    /// answer changes.
     pub leader_eligible: LeaderEligibility,
     /// Names a slow or failing command in the status and the logs.
     pub describer: Option<Describer>,
@@ -302,13 +302,24 @@ impl OptionError {
 pub struct LeaderEligibility(Option<Arc<dyn Fn() -> bool + Send + Sync>>);
 
 impl LeaderEligibility {
+    /// How often the function is called while nothing else happens.
+    pub const IDLE_INTERVAL: Nanos = Nanos::from_millis(100);
+
     /// Creates a policy that calls `is_eligible` for each decision.
     #[must_use]
     pub fn new(is_eligible: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(is_eligible)))
     }
 
-    pub(crate) fn get(&self) -> bool {
+    /// Whether there is a function, so that the answer can change.
+    #[must_use]
+    pub fn may_change(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// The current answer.
+    #[must_use]
+    pub fn get(&self) -> bool {
         self.0.as_ref().is_none_or(|is_eligible| guard(&**is_eligible).unwrap_or(true))
     }
 }

@@ -3,7 +3,6 @@
 use super::listener::Threads;
 use super::{Guard, Listener, Router};
 use crate::builder::resolve;
-use crate::options::NodeOptions;
 use crate::sockets::ClientThreads;
 use crate::{Builder, HostPort, Secret, StartError};
 use std::net::SocketAddr;
@@ -59,17 +58,14 @@ impl Builder {
         }
     }
 
-    /// Tells the replica which address to publish for its clients.
-    pub(crate) fn with_client_address(&self, mut options: NodeOptions) -> NodeOptions {
-        options.internal.client_address = self.clients.as_ref().and_then(|address| {
-            let mut address: HostPort = address.parse().ok()?;
-            if address.is_wildcard() {
-                let (_, peer) = self.members.iter().find(|(node, _)| *node == self.node)?;
-                address = HostPort::parse_listen(peer).ok()?.with_port(address.port());
-            }
-            (!address.is_wildcard()).then(|| address.to_string())
-        });
-        options
+    /// The address that a replica publishes for its clients.
+    pub(crate) fn announced_client_address(&self) -> Option<String> {
+        let mut address: HostPort = self.clients.as_ref()?.parse().ok()?;
+        if address.is_wildcard() {
+            let (_, peer) = self.members.iter().find(|(node, _)| *node == self.node)?;
+            address = HostPort::parse_listen(peer).ok()?.with_port(address.port());
+        }
+        (!address.is_wildcard()).then(|| address.to_string())
     }
 
     /// Returns the authentication that the client port at `address` requires.

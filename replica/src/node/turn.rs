@@ -18,6 +18,7 @@ use crate::node::requests::sessions::Expiry;
 use crate::node::shutdown::Shutdown;
 use crate::node::status::health::{STALL_MAX, may_stop_commands};
 use crate::node::status::report::REPORT_AGE_MAX;
+use crate::options::{Internals, LeaderEligibility};
 use crate::status::Availability;
 use crate::status::stages::Stage;
 use quorate_consensus::buggify::Point;
@@ -400,7 +401,14 @@ impl Parts {
     fn idle_interval(&self) -> Nanos {
         let now = self.env.now();
         let is_complete = self.checked_at >= now && self.metrics.reported_at >= now;
-        if is_complete { IDLE_INTERVAL } else { REPORT_AGE_MAX }
+        let Internals { leader_eligible, shard, .. } = &self.env.options.internal;
+        if !is_complete {
+            REPORT_AGE_MAX
+        } else if leader_eligible.may_change() && shard.is_none() {
+            LeaderEligibility::IDLE_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        }
     }
 
     /// Decides whether this replica is available, fails requests that have waited too long, and
