@@ -1,19 +1,13 @@
 //! [`Host`], which runs many replicated state machines in one process.
 
-use super::links::{Multiplexer, ShardId};
-use super::members_file::MembersFile;
-use super::{HostRunner, SyncPool};
-use parking_lot::Mutex;
-use quorate::hosting::RouteError;
-use quorate::hosting::{Listener, Router, Template};
-use quorate::options::{NodeOptions, OptionError};
+use crate::links::ShardId;
+use crate::opener::Opener;
+use quorate::hosting::{Opened, Process, Template};
+use quorate::options::NodeOptions;
+use quorate::status::{HostReport, Problem};
 use quorate::{AnyStateMachine, Builder, Handle, NodeId, StartError};
-use quorate_consensus::Incarnation;
-use quorate_ffi::thread::CpuMask;
-use quorate_pmem_log::{Log, LogOptions, SyncDriver, open_medium};
-use quorate_replica::{Node, check_directory, replica_span};
-use quorate_transport::Transport;
-use std::collections::BTreeMap;
+use quorate_replica::Served;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,9 +32,6 @@ fn shard_options(options: &mut NodeOptions) {
     options.unstable.quiesce_after_heartbeats = 2;
 }
 
-/// Number of threads that run fsyncs for all shards.
-const SYNC_THREADS: usize = 4;
-
 /// Runs many replicated state machines, called shards, in one process.
 ///
 /// Each shard has its own log, leader and sessions, and fails independently. All shards share one
@@ -54,33 +45,8 @@ const SYNC_THREADS: usize = 4;
 /// concurrently. Dropping it stops all shards.
 #[derive(Debug)]
 pub struct Host {
-    /// Dropped first, so that its clients are disconnected before the shards stop.
-    listener: Option<Listener>,
-    runner: HostRunner,
-    syncs: SyncPool,
-    handles: Handles,
-    /// The CPUs for all shards, whichever thread opens them.
-    cpus: CpuMask,
-    /// The mutex is only there to make the host `Sync`. We don't hold it while opening a log.
-    builder: Mutex<Template>,
-}
-
-/// The handles of the open shards. Clones share them.
-#[derive(Clone, Debug, Default)]
-struct Handles(Arc<Mutex<BTreeMap<u16, Handle>>>);
-
-impl Handles {
-    fn get(&self, id: u16) -> Option<Handle> {
-        // A shard that panicked has stopped without going through `Host::close`.
-        self.0.lock().get(&id).filter(|handle| !handle.is_stopped()).cloned()
-    }
-}
-
-impl Router for Handles {
-    fn route(&self, shard: Option<u16>) -> Result<Handle, RouteError> {
-        let id = shard.ok_or(RouteError::NoShard)?;
-        self.get(id).ok_or(RouteError::NotOpen { id })
-    }
+    process: Process,
+    opener: Arc<Opener>,
 }
 
 impl Host {
@@ -89,51 +55,16 @@ impl Host {
     ///
     /// # Errors
     /// Returns a [`StartError`] if the options are invalid or not supported for shards, or if the
-    /// transport, the client port or a thread cannot be started.
-    pub fn start(builder: Builder) -> Result<Self, StartError> {
-        let mut builder = Template::new(builder, shard_options)?;
-        let _span = replica_span(builder.node(), None).entered();
-        let options = builder.node_options(builder.members())?;
-        if options.dedicated_core.is_some() {
-            let message = "shards do not support a dedicated core: remove `dedicated_core`";
-            return Err(OptionError::new("dedicated_core", message).into());
-        }
-        if options.unstable.passive {
-            return Err(OptionError::new(
-                "passive",
-                "shards do not support passive followers, because they share their connections: \
-                 turn off `passive`",
-            )
-            .into());
-        }
-
-        // Otherwise the shards would silently ignore this log and start empty.
-        if let Some(log) = builder.log_options().ok().filter(LogOptions::has_log) {
-            return Err(OptionError::new(
-                "directory",
-                format!(
-                    "{} contains the log of a single replica, which a shard host would ignore: \
-                     move its files into the subdirectory `shard-ID`, or choose another directory",
-                    log.directory.display()
-                ),
-            )
-            .into());
-        }
-
-        let transport = builder.take_transport()?;
-        let multiplexer = Multiplexer::new(transport, quorate::random());
-        let syncs = SyncPool::start(SYNC_THREADS)?;
-        let handles = Handles::default();
-        let listener = builder.listen(handles.clone())?;
-        let (spin, eligibility) = (options.unstable.spin, options.internal.leader_eligible);
-        Ok(Self {
-            listener,
-            runner: HostRunner::start_watching(multiplexer, spin, eligibility)?,
-            syncs,
-            handles,
-            cpus: CpuMask::current(),
-            builder: Mutex::new(builder),
-        })
+    /// transport, a port or a thread cannot be started.
+    pub fn start(mut builder: Builder) -> Result<Self, StartError> {
+        let template = Template::new(&mut builder, shard_options)?;
+        let mut shared = None;
+        let process = builder.launch(&template.options.clone(), |transport, root| {
+            let (opener, scheduler) = Opener::new(template, transport, root)?;
+            let opener = shared.insert(Arc::new(opener));
+            Ok(Opened::new(Served::Host(opener.shards.clone()), scheduler, opener.clock_start))
+        })?;
+        Ok(Self { process, opener: shared.expect("the host was opened") })
     }
 
     /// Starts this host's replica of shard `id`, which must be in `0..=16383`.
@@ -159,15 +90,53 @@ impl Host {
     /// Returns the handle for shard `id`, or `None` if it is not open on this host.
     #[must_use]
     pub fn handle(&self, id: u16) -> Option<Handle> {
-        self.handles.get(id)
+        self.opener.shards.get(id)
+    }
+
+    /// Returns the shards that are open on this host, ordered by ID.
+    #[must_use]
+    pub fn shards(&self) -> Vec<(u16, Handle)> {
+        self.opener.shards.running()
+    }
+
+    /// Checks the host, and returns one verdict for all of its shards. This is what `quorate
+    /// status` shows. It commits an empty write in about one shard per peer, and judges the others
+    /// by their status. It needs no particular async runtime.
+    pub async fn health(&self) -> HostReport {
+        self.opener.shards.health().await
+    }
+
+    /// Returns the host's metrics in the Prometheus text format: sums, including those from each
+    /// shard's [`Handle::add_metrics`], and a few series per shard. This wakes no idle shard.
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        self.opener.shards.metrics()
+    }
+
+    /// Adds your own problems to the host's verdict, as [`Handle::report_problems`] does for a
+    /// replica. Other hosts don't learn of them.
+    pub fn report_problems(&self, source: &str, problems: impl IntoIterator<Item = Problem>) {
+        Served::Host(self.opener.shards.clone()).report_problems(source, problems);
     }
 
     /// Returns the address that [`quorate::Client`]s connect to, if [`Builder::clients`] was set.
     /// This one port serves all open shards, and each client selects its shard with
     /// [`quorate::ClientOptions::shard`].
     #[must_use]
-    pub fn clients_address(&self) -> Option<std::net::SocketAddr> {
-        self.listener.as_ref().map(Listener::address)
+    pub fn clients_address(&self) -> Option<SocketAddr> {
+        self.process.clients_address()
+    }
+
+    /// Returns the address of the [admin port](Builder::admin), if there is one.
+    #[must_use]
+    pub fn admin_address(&self) -> Option<SocketAddr> {
+        self.process.admin_address()
+    }
+
+    /// Returns the address of the [monitoring port](Builder::monitoring), if there is one.
+    #[must_use]
+    pub fn monitoring_address(&self) -> Option<SocketAddr> {
+        self.process.monitoring_address()
     }
 
     /// Stops this host's replica of a shard in the background, as [`quorate::Replica::stop`] does,
@@ -177,16 +146,16 @@ impl Host {
     /// That doesn't happen until the state machine has returned from its current call. If you have
     /// removed this replica from the shard's members, close it and then delete its directory.
     pub fn close(&self, id: u16) {
-        let mut handles = self.handles.0.lock();
-        handles.remove(&id);
-        self.runner.stop_shard(ShardId(id));
+        let mut entries = self.opener.shards.entries();
+        entries.remove(&id);
+        self.opener.control.stop_shard(ShardId(id));
     }
 
     /// Returns `true` if the host's thread is running. The thread exits only when the host is
     /// dropped or when it panics.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        self.runner.is_running()
+        self.process.driver.is_running()
     }
 }
 
@@ -213,58 +182,6 @@ impl ShardBuilder<'_> {
     /// Returns a [`StartError`] if the replica cannot start, or if the shard is already open on
     /// this host.
     pub fn open(self, machine: impl AnyStateMachine) -> Result<Handle, StartError> {
-        self.host.cpus.for_new_threads(|| self.start(Box::new(machine)))
-    }
-
-    fn start(self, mut machine: Box<dyn AnyStateMachine>) -> Result<Handle, StartError> {
-        let Self { host, id, members } = self;
-        if !host.is_running() {
-            let message =
-                "the host's thread, which all shards share, has panicked. Start a new host";
-            return Err(StartError::Thread(std::io::Error::other(message)));
-        }
-        let mut log = host.builder.lock().log_options()?;
-        log.directory.push(format!("shard-{id}"));
-        let file = MembersFile::read(&log)?;
-        let given = file.complete(members);
-
-        let mut members = given.clone();
-        let builder = host.builder.lock();
-        let own = builder.node();
-        let _span = replica_span(own, Some(id)).entered();
-        if members.is_empty() {
-            members = builder.members().to_vec();
-        } else if !members.iter().any(|(node, _)| *node == own) {
-            let known = builder.members().iter().find(|(node, _)| *node == own);
-            members.push(known.cloned().unwrap_or((own, String::new())));
-        }
-        let mut options = builder.node_options(&members)?;
-        options.internal.shard = Some(id);
-        drop(builder);
-
-        members.retain(|(node, _)| *node != own);
-        let transport = host
-            .runner
-            .open_among(ShardId(id), &members)
-            .map_err(|error| OptionError::new("shard", error.to_string()))?;
-
-        let medium = open_medium(log.medium, &log.directory)?;
-        check_directory(&medium, &options, &*machine)?;
-
-        let waker = transport.waker();
-        let wake = Arc::new(move || waker.wake());
-        let incarnation = Incarnation(quorate::random());
-        let node = file.write_with(&given, || {
-            let needed = quorate_replica::needed_log(&medium, &options, &mut *machine);
-            let syncs = SyncDriver::Executor(&host.syncs);
-            let (log, recovered) = Log::open_with(medium, &log, incarnation, wake, syncs, needed)?;
-            Ok(Node::new(options, Box::new(transport), log, recovered, machine)?)
-        })?;
-
-        // The lock is held until the shard runs, so that a concurrent `close` stops it if and only
-        // if it removes the handle.
-        let mut handles = host.handles.0.lock();
-        handles.insert(id, node.handle());
-        Ok(host.runner.run(ShardId(id), node))
+        self.host.opener.open(self.id, self.members, Box::new(machine))
     }
 }

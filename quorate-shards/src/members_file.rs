@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// A shard's members. If the list is empty, the host builder's members apply.
-type Members = Vec<(NodeId, String)>;
+pub(super) type Members = Vec<(NodeId, String)>;
 
 /// The newest version of the format.
 const VERSION: u32 = 1;

@@ -1,6 +1,6 @@
 //! [`Scheduler`] decides the order in which a host's shards run.
 //!
-//! It owns no thread and reads no clock, so [`super::HostRunner`] and the simulator can drive the
+//! It owns no thread and reads no clock, so a host and the simulator can drive the
 //! same code. Each event loop iteration (a turn, in the code) visits only the shards that were
 //! woken by their transport, log, clients or timers. An idle shard costs nothing but its timers.
 //!
@@ -27,9 +27,10 @@ use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Nanos, NodeId};
 use quorate_ffi::thread::Background;
 use quorate_replica::threads::{Hosted, Parking, Replicas};
-use quorate_replica::{Clock, LeaderEligibility, Node, Task, Turn};
+use quorate_replica::{Clock, LeaderEligibility, Node, Shards, Task, Turn};
 use quorate_transport::Wake;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::os::fd::BorrowedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -98,6 +99,9 @@ pub struct Scheduler {
     multiplexer: Multiplexer,
     ready: Arc<Ready>,
     orders: Receiver<Order>,
+    own_orders: Sender<Order>,
+    /// The host's table, which learns of the scheduler's end.
+    table: Option<Shards>,
     shards: BTreeMap<ShardId, Shard>,
     timers: BTreeSet<(Nanos, ShardId)>,
     /// The shards that are in the middle of an iteration, and whether each had work. The first one
@@ -145,7 +149,8 @@ impl std::fmt::Debug for ShardWaker {
 }
 
 impl Control {
-    /// See [`super::HostRunner::open`].
+    /// Creates the transport for a new shard, with the multiplexer's initial peers. Next, build a
+    /// [`Node`] on that transport and pass it to [`Control::run`].
     ///
     /// # Errors
     /// [`ShardError`].
@@ -156,7 +161,8 @@ impl Control {
         Ok(transport)
     }
 
-    /// See [`super::HostRunner::open_among`].
+    /// Like [`Control::open`], but with the given peers and addresses. They apply until the shard's
+    /// replicated configuration replaces them.
     ///
     /// # Errors
     /// [`ShardError`].
@@ -177,7 +183,7 @@ impl Control {
         Arc::new(ShardWaker { id, queued: AtomicBool::new(false), ready })
     }
 
-    /// See [`super::HostRunner::run`].
+    /// Runs a shard, whose transport must come from [`Control::open`].
     pub fn run(&self, id: ShardId, replica: Hosted) {
         // If the shard was not opened, or the scheduler has ended, the replica is dropped here.
         let waker = self.wakers().get(&id).cloned();
@@ -187,18 +193,12 @@ impl Control {
         }
     }
 
-    /// See [`super::HostRunner::stop_shard`].
+    /// Stops a shard. It can be opened again once its handle reports that it has stopped.
     pub fn stop_shard(&self, id: ShardId) {
         let _ = self.orders.send(Order::Stop(id));
         if let Some(waker) = self.wakers().get(&id) {
             waker.wake();
         }
-    }
-
-    /// Asks all shards to stop.
-    pub fn stop(&self) {
-        let _ = self.orders.send(Order::StopAll);
-        self.ready.multiplexer.wake();
     }
 
     fn wakers(&self) -> MutexGuard<'_, BTreeMap<ShardId, Arc<ShardWaker>>> {
@@ -298,6 +298,22 @@ impl Replicas for Scheduler {
         Arc::<Ready>::clone(&self.ready)
     }
 
+    fn wake_on(&mut self, descriptor: BorrowedFd<'_>) -> std::io::Result<()> {
+        self.multiplexer.wake_on(descriptor)
+    }
+
+    fn take_readable(&mut self) -> bool {
+        self.multiplexer.take_readable()
+    }
+
+    fn stopper(&self) -> Box<dyn Fn() + Send + Sync> {
+        let (orders, multiplexer) = (self.own_orders.clone(), self.multiplexer.waker());
+        Box::new(move || {
+            let _ = orders.send(Order::StopAll);
+            multiplexer.wake();
+        })
+    }
+
     fn is_stopping(&self) -> bool {
         self.is_ending && self.shards.is_empty()
     }
@@ -307,6 +323,12 @@ impl Replicas for Scheduler {
             thread.join();
         }
         self.multiplexer.flush();
+    }
+}
+
+impl Drop for Scheduler {
+    fn drop(&mut self) {
+        self.table.iter().for_each(Shards::on_stopped);
     }
 }
 
@@ -326,6 +348,8 @@ impl Scheduler {
             multiplexer: multiplexer.clone(),
             ready: Arc::clone(&ready),
             orders: receiver,
+            own_orders: orders.clone(),
+            table: None,
             shards: BTreeMap::new(),
             timers: BTreeSet::new(),
             turns: VecDeque::new(),
@@ -343,12 +367,15 @@ impl Scheduler {
     }
 
     /// From now on, drop each stopped shard on a separate thread.
-    pub(super) fn close_on_threads(&mut self) {
+    pub fn close_on_threads(&mut self) {
         self.closing = Some(Vec::new());
     }
 
-    /// From now on, wake all shards when the answer of `eligibility` changes.
-    pub(super) fn watch(&mut self, eligibility: LeaderEligibility) {
+    /// Makes this the scheduler of the host with `table`. It wakes all shards when the answer of
+    /// `eligibility` changes.
+    pub(super) fn serve(&mut self, table: Shards, eligibility: LeaderEligibility) {
+        self.close_on_threads();
+        self.table = Some(table);
         self.eligibility_due = if eligibility.may_change() { self.now } else { Nanos::MAX };
         self.eligibility = eligibility;
     }

@@ -10,6 +10,7 @@ mod hosts;
 mod logs;
 mod members;
 mod parity;
+mod ports;
 mod runner;
 mod scheduling;
 mod shared_memory;

@@ -1,10 +1,10 @@
 //! Tests changing a shard's members while it and other shards are being written to.
 
+use super::hosts::BareHost;
 use bytes::BytesMut;
 use quorate_consensus::{Address, Change, NodeId, RoleName};
 use quorate_replica::{CheckpointView, Consistency, Context, Handle, StateMachine};
 use quorate_rig::{Start, random, until};
-use quorate_shards::HostRunner;
 use quorate_shards::links::{Multiplexer, ShardId};
 use quorate_support::network::MemoryNetwork;
 use std::io::{self, Read};
@@ -47,13 +47,13 @@ fn nodes(numbers: &[u16]) -> Vec<NodeId> {
     numbers.iter().copied().map(NodeId).collect()
 }
 
-fn host(network: &MemoryNetwork, node: u16) -> HostRunner {
+fn host(network: &MemoryNetwork, node: u16) -> BareHost {
     let multiplexer = Multiplexer::new(Box::new(network.endpoint(NodeId(node), &[])), random());
-    HostRunner::start(multiplexer, Duration::ZERO).unwrap()
+    BareHost::start(multiplexer)
 }
 
 /// Starts a shard with an empty log. `members` includes this replica.
-fn run(host: &HostRunner, node: u16, shard: u16, members: &[u16], join: bool) -> Handle {
+fn run(host: &BareHost, node: u16, shard: u16, members: &[u16], join: bool) -> Handle {
     let others = members.iter().filter(|other| **other != node);
     let peers: Vec<_> = others.map(|peer| (NodeId(*peer), format!("host-{peer}"))).collect();
     let transport = host.open_among(ShardId(shard), &peers).unwrap();
@@ -196,7 +196,7 @@ fn addresses(numbers: &[u16]) -> Vec<Address> {
 #[ignore = "very slow"]
 fn long_replacing_a_member_of_a_shard_does_not_affect_other_shards() {
     let network = MemoryNetwork::new(51);
-    let mut hosts: Vec<HostRunner> = (1..=3).map(|node| host(&network, node)).collect();
+    let mut hosts: Vec<BareHost> = (1..=3).map(|node| host(&network, node)).collect();
     let start = |shard: u16| -> Vec<Handle> {
         let hosts = hosts.iter().zip(1..);
         hosts.map(|(host, node)| run(host, node, shard, &[1, 2, 3], false)).collect()
@@ -265,7 +265,7 @@ fn long_replacing_a_member_of_a_shard_does_not_affect_other_shards() {
 #[test]
 fn shards_have_different_members() {
     let network = MemoryNetwork::new(52);
-    let hosts: Vec<HostRunner> = (1..=4).map(|node| host(&network, node)).collect();
+    let hosts: Vec<BareHost> = (1..=4).map(|node| host(&network, node)).collect();
     let sets: [&[u16]; 4] = [&[1, 2, 3], &[2, 3, 4], &[1, 3, 4], &[2, 4]];
     let shards: Vec<Vec<Handle>> = sets
         .iter()
@@ -293,7 +293,7 @@ fn shards_have_different_members() {
 #[test]
 fn a_readmitted_replica_votes_with_its_new_log() {
     let network = MemoryNetwork::new(53);
-    let hosts: Vec<HostRunner> = (1..=3).map(|node| host(&network, node)).collect();
+    let hosts: Vec<BareHost> = (1..=3).map(|node| host(&network, node)).collect();
     let start = |shard: u16| -> Vec<Handle> {
         let hosts = hosts.iter().zip(1..);
         hosts.map(|(host, node)| run(host, node, shard, &[1, 2, 3], false)).collect()

@@ -1,16 +1,15 @@
 //! Tests that shards on one thread elect their leaders and fail independently.
 
-use super::hosts::hosts;
+use super::hosts::{BareHost, hosts};
 use quorate::status::Problem;
 use quorate_consensus::{NodeId, RoleName};
 use quorate_replica::{Consistency, Failure, Handle, Reason};
 use quorate_rig::machines::Counter;
 use quorate_rig::{Start, until};
-use quorate_shards::HostRunner;
 use quorate_shards::links::ShardId;
 use quorate_support::network::MemoryNetwork;
 
-fn run(host: &HostRunner, node: u16, shard: u16) -> Handle {
+fn run(host: &BareHost, node: u16, shard: u16) -> Handle {
     let mut start = Start::at_random(NodeId(node));
     start.segment_bytes = 1 << 20;
     start.options.command_bytes_max = 16 << 10;
@@ -73,7 +72,7 @@ fn a_failed_or_stopped_shard_does_not_affect_others() {
     until("the shard stopped", || stopped[0].is_stopped());
     assert_eq!(stopped[1].propose(b"+").wait().unwrap(), "2", "two of three are a quorum");
     assert_eq!(good[2].propose(b"+").wait().unwrap(), "2");
-    assert!(hosts.iter().all(HostRunner::is_running));
+    assert!(hosts.iter().all(BareHost::is_running));
 
     // Without one process, each shard elects another leader.
     hosts.remove(0).stop();

@@ -2,25 +2,27 @@
 
 mod binding;
 mod check;
+#[cfg_attr(not(feature = "client"), allow(unreachable_pub, reason = "`hosting` exports it"))]
+pub(crate) mod start;
 
-#[cfg(feature = "client")]
-use crate::monitoring::MonitoringPort;
+pub(crate) use check::set_members;
+
 use crate::options::{Durability, NodeOptions, StorageBackend};
 use crate::paths::{absolute, check_option};
 use crate::status::Status;
 use crate::{AnyStateMachine, CommandFilter, Describer, Handle, NodeId, Pending, StartError};
 use parking_lot::Mutex;
-use quorate_consensus::Incarnation;
-use quorate_ffi::process::Usage;
 use quorate_ffi::thread::CpuMask;
-use quorate_pmem_log::{Log, LogOptions, SyncDriver, open_medium};
-use quorate_replica::SubscriptionFilter;
-use quorate_replica::{LeaderEligibility, Node, RestoredBackup, Runner};
+use quorate_pmem_log::{LogOptions, SyncDriver};
+use quorate_replica::threads::Hosted;
+use quorate_replica::{LeaderEligibility, RestoredBackup, Served, SubscriptionFilter};
 use quorate_transport::Transport;
+use start::{Opened, Process, open_node};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// Default size of a log segment.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
@@ -36,7 +38,7 @@ pub(crate) const SHARD_SEGMENT_BYTES: u64 = 1 << 20;
 pub struct Builder {
     pub(crate) node: NodeId,
     pub(crate) members: Vec<(NodeId, String)>,
-    member_data: BTreeMap<NodeId, String>,
+    pub(crate) member_data: BTreeMap<NodeId, String>,
     pub(crate) directory: Option<PathBuf>,
     storage_backend: StorageBackend,
     min_durability: Option<Durability>,
@@ -117,8 +119,8 @@ impl Device {
 
 type Adjustment = Box<dyn Fn(&mut NodeOptions) + Send + Sync>;
 
-/// Changes to the default options, in order. We keep the closures because a host applies them again
-/// for each shard.
+/// Changes to the default options, in order. We keep the closures because a host has other
+/// defaults.
 #[derive(Default)]
 pub(crate) struct Adjustments(pub(crate) Vec<Adjustment>);
 
@@ -134,14 +136,8 @@ impl std::fmt::Debug for Adjustments {
 /// a `Replica` stops it.
 #[derive(Debug)]
 pub struct Replica {
-    /// Dropped first, so that its clients are disconnected before the replica stops.
-    #[cfg(feature = "client")]
-    listener: Option<crate::remote::Listener>,
-    #[cfg(feature = "client")]
-    pub(crate) admin_port: Option<crate::admin::port::AdminPort>,
-    runner: Runner,
-    #[cfg(feature = "client")]
-    pub(crate) monitoring: Option<MonitoringPort>,
+    pub(crate) process: Process,
+    handle: Handle,
     cpus: CpuMask,
 }
 
@@ -194,19 +190,19 @@ impl Replica {
     /// Returns a handle for proposing commands and running queries.
     #[must_use]
     pub fn handle(&self) -> Handle {
-        self.runner.handle()
+        self.handle.clone()
     }
 
     /// Returns the replica's status, which may be up to 50 ms old.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.runner.handle().status()
+        self.handle.status()
     }
 
     /// Returns the replica's metrics in the Prometheus text format. See [`Handle::metrics`].
     #[must_use]
     pub fn metrics(&self) -> String {
-        self.runner.handle().metrics()
+        self.handle.metrics()
     }
 
     /// Returns the address that [`crate::Client`]s connect to, or `None` if the replica has no
@@ -214,14 +210,14 @@ impl Replica {
     #[cfg(feature = "client")]
     #[must_use]
     pub fn clients_address(&self) -> Option<std::net::SocketAddr> {
-        self.listener.as_ref().map(crate::remote::Listener::address)
+        self.process.clients_address()
     }
 
     /// Returns `true` if the replica's thread is running. The thread exits only when you call
     /// [`Replica::stop`] or when it panics.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        self.runner.is_running()
+        self.process.driver.is_running() && !self.handle.is_stopped()
     }
 
     /// Waits, without a timeout, until this replica can serve requests. See [`Handle::ready`].
@@ -237,7 +233,7 @@ impl Replica {
     /// returned from its current call and has been dropped. In async code, use
     /// [`Replica::shutdown`] instead.
     pub fn stop(mut self) {
-        self.runner.stop();
+        self.process.driver.stop();
     }
 
     /// Stops the replica like [`Replica::stop`], but without blocking the calling thread. The
@@ -539,9 +535,8 @@ impl Builder {
     /// # Errors
     /// Returns a [`StartError`] if the options are invalid, the log cannot be opened or restored,
     /// or the transport or a port cannot be set up.
-    pub fn start(mut self, mut machine: impl AnyStateMachine) -> Result<Replica, StartError> {
+    pub fn start(mut self, machine: impl AnyStateMachine) -> Result<Replica, StartError> {
         let options = self.node_options()?;
-        let _span = quorate_replica::replica_span(options.internal.node, None).entered();
         if let Some(node) =
             self.member_data.keys().find(|it| !options.internal.contacts.contains(it))
         {
@@ -555,60 +550,15 @@ impl Builder {
             self.check_passive()?;
         }
 
-        #[cfg(feature = "client")]
-        let monitoring = self.monitoring.as_deref().map(MonitoringPort::open).transpose()?;
-        #[cfg(feature = "tls")]
-        let certificates = crate::tls::Monitor::new(&self);
-        // A custom transport may be unable to wait for a front end.
-        #[cfg(feature = "client")]
-        let is_free = self.front_end.is_none() && !matches!(self.network, Network::Custom(_));
-        let transport = self.take_transport()?;
-        #[cfg(feature = "client")]
-        let admin_port = self.bind_admin_port()?;
-        let log_options = self.log_options()?;
-        let medium = open_medium(log_options.medium, &log_options.directory)?;
-        quorate_replica::check_directory(&medium, &options, &machine)?;
-
-        let waker = transport.waker();
-        let wake = Arc::new(move || waker.wake());
-        let needed = quorate_replica::needed_log(&medium, &options, &mut machine);
-        let fresh = Incarnation(crate::random());
-        let (log, recovered) =
-            Log::open_with(medium, &log_options, fresh, wake, SyncDriver::Thread, needed)?;
-        let spin = options.unstable.spin;
-        let node = Node::new(options, transport, log, recovered, Box::new(machine))?;
-        let name = self.service_name.clone();
-        node.handle().describe_service(move |service| {
-            service.name.clone_from(&name);
-            service.resident_bytes = Usage::of(None).ok().map(|usage| usage.resident_bytes);
-        });
-        #[cfg(feature = "client")]
-        let listener = match &self.clients {
-            Some(address) => Some(self.listen_for_clients(address, node.handle(), is_free)?),
-            None => None,
-        };
-        #[cfg(feature = "client")]
-        if let Some(port) = &monitoring {
-            port.attach(node.handle());
-        }
-        #[cfg(feature = "client")]
-        let admin_port = admin_port.map(|port| port.serve(node.handle())).transpose()?;
-        let front_end = self.front_end.map(Mutex::into_inner);
-        #[cfg(feature = "client")]
-        let front_end = front_end.or_else(|| listener.as_ref()?.front_end());
-        let runner = Runner::start_with(node, spin, front_end)?;
-        #[cfg(feature = "tls")]
-        certificates.start(runner.handle())?;
-        Ok(Replica {
-            #[cfg(feature = "client")]
-            listener,
-            #[cfg(feature = "client")]
-            admin_port,
-            runner,
-            #[cfg(feature = "client")]
-            monitoring,
-            cpus: CpuMask::current(),
-        })
+        let mut handle = None;
+        let process = self.launch(&options.clone(), |transport, log| {
+            let node = open_node(options, &log, transport, SyncDriver::Thread, Box::new(machine))?;
+            let served = Served::Replica(handle.insert(node.handle()).clone());
+            let clock_start = Instant::now();
+            Ok(Opened::new(served, Hosted::new(node, clock_start), clock_start))
+        })?;
+        let handle = handle.expect("the replica was opened");
+        Ok(Replica { process, handle, cpus: CpuMask::current() })
     }
 
     /// Restores a backup from [`Handle::backup`] into this replica's empty directory.
@@ -654,7 +604,7 @@ impl Builder {
     }
 
     /// Builds the transport for a replica or for a host of shards.
-    pub(crate) fn take_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
+    fn take_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
         match self.network {
             Network::Custom(_) => {}
             #[cfg(feature = "tcp")]
@@ -700,26 +650,9 @@ impl Builder {
     }
 
     pub(crate) fn node_options(&self) -> Result<NodeOptions, StartError> {
-        self.node_options_among(&self.members)
-    }
-
-    pub(crate) fn node_options_among(
-        &self,
-        named: &[(NodeId, String)],
-    ) -> Result<NodeOptions, StartError> {
-        let mut members: Vec<NodeId> = named.iter().map(|(node, _)| *node).collect();
-        members.sort_unstable();
-        if members.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(StartError::option(
-                "members",
-                "two members have the same ID: give each member a unique ID",
-            ));
-        }
-
         let mut options = self.options.clone().unwrap_or_default();
         options.internal.node = self.node;
-        options.internal.contacts = members;
-        options.internal.seed = crate::random();
+        set_members(&mut options, &self.members, &self.member_data)?;
         options.internal.describer = self.describer;
         options.internal.privileged = self.privileged;
         options.internal.subscription_filter.clone_from(&self.subscription_filter);
@@ -730,7 +663,6 @@ impl Builder {
                 format!("`member_data` is too long: the limit is {limit} bytes per member");
             return Err(StartError::option("member_data", message));
         }
-        options.internal.addresses = self.addresses_of(named);
         #[cfg(feature = "client")]
         {
             options.internal.client_address = self.announced_client_address();

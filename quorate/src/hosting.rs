@@ -1,76 +1,74 @@
 //! Gives `quorate-shards` the access it needs to start many replicas from one [`Builder`].
 
-use crate::options::{NodeOptions, OptionError};
+pub use crate::builder::start::{Opened, Process, open_node};
+use crate::builder::{SHARD_SEGMENT_BYTES, set_members};
+use crate::members::Address;
+use crate::options::NodeOptions;
 pub use crate::remote::{Listener, RouteError, Router};
 use crate::{Builder, NodeId, StartError};
-use quorate_pmem_log::LogOptions;
-use quorate_transport::Transport;
+use std::collections::BTreeMap;
 
 /// The settings that all shards of a host have in common.
 #[derive(Debug)]
-pub struct Template(Builder);
+pub struct Template {
+    /// The options of a shard that has the builder's members.
+    pub options: NodeOptions,
+    members: Vec<(NodeId, String)>,
+    member_data: BTreeMap<NodeId, String>,
+}
 
 impl Template {
-    /// Creates a template. `defaults` apply unless the builder overrides them.
-    pub fn new(mut builder: Builder, defaults: fn(&mut NodeOptions)) -> Result<Self, OptionError> {
-        if builder.front_end.is_some() {
-            return Err(OptionError::new(
-                "front_end",
-                "shards do not support a front end: remove the call to `front_end`",
-            ));
-        }
-        if builder.monitoring.is_some() {
-            return Err(OptionError::new(
-                "monitoring",
-                "shards do not support a monitoring port: remove the call to `monitoring`, and use \
-                 each shard's `Handle::health` and `Handle::metrics`",
-            ));
-        }
-        if builder.admin.port.is_some() {
-            return Err(OptionError::new(
-                "admin",
-                "shards do not support an admin port: remove the call to `admin`, and pass \
-                 requests for a shard to `quorate::admin::execute`",
-            ));
-        }
+    /// Gives `builder` a shard's `defaults`, and copies its settings.
+    pub fn new(builder: &mut Builder, defaults: fn(&mut NodeOptions)) -> Result<Self, StartError> {
         if builder.options.is_none() {
             builder.adjustments.0.insert(0, Box::new(defaults));
         }
-        builder.segment_bytes.get_or_insert(crate::builder::SHARD_SEGMENT_BYTES);
-        Ok(Self(builder))
+        builder.segment_bytes.get_or_insert(SHARD_SEGMENT_BYTES);
+        let options = builder.node_options()?;
+        for (option, is_set, what) in [
+            ("front_end", builder.front_end.is_some(), "a front end"),
+            ("dedicated_core", options.dedicated_core.is_some(), "a dedicated core"),
+            (
+                "passive",
+                options.unstable.passive,
+                "passive followers, because they share their connections",
+            ),
+        ] {
+            if is_set {
+                let message = format!("shards do not support {what}: remove `{option}`");
+                return Err(StartError::option(option, message));
+            }
+        }
+        let (members, member_data) = (builder.members.clone(), builder.member_data.clone());
+        Ok(Self { options, members, member_data })
     }
 
-    /// The ID of this host.
-    pub fn node(&self) -> NodeId {
-        self.0.node
+    /// The ID and the addresses of this host.
+    pub fn own(&self) -> Address {
+        let internal = &self.options.internal;
+        let own = internal.addresses.iter().find(|at| at.node == internal.node);
+        let mut own = own.expect("the options were checked").clone();
+        if own.client.is_empty() {
+            own.client = internal.client_address.clone().unwrap_or_default();
+        }
+        own
     }
 
-    /// The default members, for shards that don't specify their own.
-    pub fn members(&self) -> &[(NodeId, String)] {
-        &self.0.members
-    }
-
-    /// Returns the options for a shard with these members, with a fresh random seed.
-    pub fn node_options(&self, members: &[(NodeId, String)]) -> Result<NodeOptions, StartError> {
-        self.0.node_options_among(members)
-    }
-
-    /// Returns the options for a log in the host's directory.
-    pub fn log_options(&self) -> Result<LogOptions, StartError> {
-        self.0.log_options()
-    }
-
-    /// Opens the transport. Called once.
-    pub fn take_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
-        self.0.take_transport()
-    }
-
-    /// Opens the client port, if the builder configures one.
-    pub fn listen(&self, router: impl Router) -> Result<Option<Listener>, StartError> {
-        self.0
-            .clients
-            .as_ref()
-            .map(|address| self.0.listen_for_clients(address, router, false))
-            .transpose()
+    /// The options of shard `id`. Its members are this host and the `given` ones, or if there are
+    /// none, the builder's.
+    pub fn options_of(
+        &self,
+        id: u16,
+        given: &[(NodeId, String)],
+    ) -> Result<NodeOptions, StartError> {
+        let mut members = if given.is_empty() { self.members.clone() } else { given.to_vec() };
+        let own = self.own();
+        if members.iter().all(|(node, _)| *node != own.node) {
+            members.push((own.node, own.peer));
+        }
+        let mut options = self.options.clone();
+        options.internal.shard = Some(id);
+        set_members(&mut options, &members, &self.member_data)?;
+        Ok(options)
     }
 }

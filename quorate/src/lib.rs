@@ -253,11 +253,13 @@ pub mod members {
 pub mod status {
     pub use quorate_consensus::{RoleName, Versions};
     pub use quorate_pmem_log::LogStatistics;
+    #[doc(hidden)]
+    pub use quorate_replica::name_shards;
     pub use quorate_replica::{
         ApplicationProblem, Availability, BUCKET_BOUNDS, Buckets, CheckpointStatus, ClientTraffic,
-        Copies, Counters, EVIDENCE_TIMEOUT, EventStatus, Latencies, Notification, PeerStatus,
-        Problem, Quantiles, Report, ServiceInfo, Severity, SnapshotTransfer, Stage, StageLatency,
-        Status, Subscription, Verdict,
+        Copies, Counters, EVIDENCE_TIMEOUT, EventStatus, HostReport, Latencies, Notification,
+        PeerStatus, Problem, Quantiles, Report, ServiceInfo, Severity, ShardReport,
+        SnapshotTransfer, Stage, StageLatency, Status, Subscription, Verdict,
     };
 }
 

@@ -2,7 +2,7 @@
 //! leaders, and that they report the right outcome.
 
 #![cfg(feature = "client")]
-use quorate::hosting::{RouteError, Router, Template};
+use quorate::hosting::{RouteError, Router};
 use quorate::options::StorageBackend;
 use quorate::status::RoleName;
 use quorate::{
@@ -319,9 +319,8 @@ impl Router for ThreadProbe {
     }
 }
 
-fn port_template(threads: usize) -> Template {
-    let builder = Replica::builder(1).clients("127.0.0.1:0").client_threads(threads);
-    Template::new(builder, |_| {}).unwrap()
+fn port_builder(threads: usize) -> quorate::Builder {
+    Replica::builder(1).clients("127.0.0.1:0").client_threads(threads)
 }
 
 #[test]
@@ -331,7 +330,7 @@ fn connections_spread_over_threads() {
     replicas[0].ready().wait().unwrap();
     let (report, reports) = channel();
     let probe = ThreadProbe(replicas[0].handle(), report);
-    let port = port_template(4).listen(probe).unwrap().unwrap();
+    let port = port_builder(4).listen_for_clients(probe, false).unwrap().unwrap();
     let clients = [(); 8].map(|()| Client::connect([port.address().to_string()]).unwrap());
     for client in &clients {
         client.propose(b"1").wait().unwrap();
@@ -351,7 +350,7 @@ fn connections_spread_over_threads() {
 
 #[test]
 fn excessive_thread_count_is_refused() {
-    let error = port_template(257).listen(cluster(1)[0].handle()).unwrap_err();
+    let error = port_builder(257).listen_for_clients(cluster(1)[0].handle(), false).unwrap_err();
     assert!(error.to_string().contains("at most 256"), "{error}");
 }
 

@@ -65,6 +65,7 @@ pub use client::pending::{Pending, PendingReplies, PendingWithSlot, Responder};
 pub use client::port::PortRequests;
 pub use client::port_client::{Letter, PortClient, PortOutcome, SubscriptionFilter};
 pub use client::quota::REQUEST_BYTES_MAX;
+pub use client::shards::{Served, ShardEntry, Shards};
 pub use client::subscription::Subscription;
 pub use client::view::View;
 pub use client::waiting::{Waiter, WaitingWork};
@@ -107,8 +108,8 @@ pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};
 pub use status::{
     ApplicationProblem, Availability, CheckpointStatus, CheckpointTaken, ClientTraffic, Copies,
-    Counters, EVIDENCE_TIMEOUT, EventStatus, Latencies, PeerStatus, Problem, Report, ServiceInfo,
-    Severity, SnapshotTransfer, Status, Verdict,
+    Counters, EVIDENCE_TIMEOUT, EventStatus, HostReport, Latencies, PeerStatus, Problem, Report,
+    ServiceInfo, Severity, ShardReport, SnapshotTransfer, Status, Verdict, name_shards,
 };
 pub use text::{escape, is_unprintable};
 pub use threads::front_end::FrontEnd;

@@ -236,6 +236,16 @@ impl Multiplexer {
         }
     }
 
+    /// See [`Transport::wake_on`].
+    pub(crate) fn wake_on(&self, source: std::os::fd::BorrowedFd<'_>) -> std::io::Result<()> {
+        self.lock().transport.wake_on(source)
+    }
+
+    /// See [`Transport::take_readable`].
+    pub(crate) fn take_readable(&self) -> bool {
+        self.lock().transport.take_readable()
+    }
+
     /// Wakes [`Multiplexer::park`].
     #[must_use]
     pub fn waker(&self) -> Arc<dyn Wake> {

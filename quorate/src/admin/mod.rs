@@ -35,7 +35,7 @@ use crate::NodeId;
 use crate::backup::CheckpointTaken;
 use crate::members::MemberChange;
 use crate::session::OpenSession;
-use crate::status::Report;
+use crate::status::{HostReport, Report};
 use serde::{Deserialize, Serialize};
 
 /// An operator's request. Any replica's admin port takes any request, and passes it to the leader
@@ -44,7 +44,8 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Request {
-    /// Returns the replica's [status](Reply::Status). This needs neither a cluster nor a leader.
+    /// Returns the replica's [status](Reply::Status). This needs neither a cluster nor a leader. A
+    /// host of shards answers this and `Health` with [`Reply::Host`].
     Status,
     /// Like `Status`, but adds a verdict, for which the replica may commit an empty write.
     Health,
@@ -92,6 +93,20 @@ pub enum Request {
         /// The session's name.
         name: String,
     },
+    /// Has a host of shards carry out a request on its replica of one shard.
+    Shard {
+        /// The shard.
+        id: u16,
+        /// Any of the other requests.
+        request: Box<Request>,
+    },
+}
+
+impl Request {
+    /// The request without its shard.
+    fn unwrapped(&self) -> &Self {
+        if let Self::Shard { request, .. } = self { request } else { self }
+    }
 }
 
 /// If replicated time is ahead by less than this, it corrects itself within ten seconds.
@@ -106,6 +121,8 @@ pub enum Reply {
     Done,
     /// The replica's status.
     Status(Box<Report>),
+    /// The status of a host of shards.
+    Host(Box<HostReport>),
     /// The cluster exists.
     Initialized {
         /// Its ID.

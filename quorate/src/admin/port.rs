@@ -4,9 +4,11 @@ use super::addresses::{AdminAddresses, Listed};
 use super::protocol::{self, Call, Envelope};
 use super::{Error, Reply, Request, execute};
 use crate::builder::resolve;
-use crate::remote::{IdleRuntime, PortThread};
+use crate::members::Address;
+use crate::remote::{IdleRuntime, PortThread, RouteError};
 use crate::sockets::{Entrance, Limits, Listener, MONITORING_CONNECTIONS_MAX, Port, Visitor};
 use crate::{Builder, Handle, HostPort, NodeId, Replica, Secret, StartError};
+use quorate_replica::{Served, Shards};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -34,7 +36,7 @@ pub(crate) struct AdminOptions {
 
 impl Builder {
     /// Opens a port for the `quorate` command and other [admin requests](crate::admin). Without
-    /// this call, the replica has no such port. It is not available for shards.
+    /// this call, the replica has no such port.
     ///
     /// Whoever knows `secret` can read the whole state and change the members. It must contain at
     /// least 16 random bytes, and differ from both the replicas' and the clients' secret. It also
@@ -118,7 +120,7 @@ impl Replica {
     /// Returns the address of the [admin port](Builder::admin), if there is one.
     #[must_use]
     pub fn admin_address(&self) -> Option<SocketAddr> {
-        self.admin_port.as_ref().map(|port| port.address)
+        self.process.admin_address()
     }
 }
 
@@ -134,13 +136,13 @@ pub(crate) struct BoundPort {
 /// A running admin port. Dropping it closes all connections.
 #[derive(Debug)]
 pub(crate) struct AdminPort {
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
     _thread: PortThread,
 }
 
 /// What all connections share.
 struct Shared {
-    replica: Handle,
+    served: Served,
     secret: Secret,
     addresses: AdminAddresses,
     /// A permit for each request in progress.
@@ -151,30 +153,59 @@ struct Shared {
 
 impl Shared {
     async fn perform(&self, envelope: Envelope) -> Result<Reply, Error> {
+        let (replica, request) = match (&self.served, envelope.request.clone()) {
+            (Served::Replica(replica), request) => (replica.clone(), request),
+            (Served::Host(shards), Request::Shard { id, request }) => {
+                let closed = || Error::Rejected(RouteError::NotOpen { id }.to_string());
+                (shards.get(id).ok_or_else(closed)?, *request)
+            }
+            (Served::Host(shards), request) => return self.perform_on_host(shards, request).await,
+        };
         // Clusters on the same host may share a secret, and the sender may have guessed our
         // address.
-        if envelope.relayed_in.is_some_and(|it| Some(it) != self.replica.status().cluster) {
+        if envelope.relayed_in.is_some_and(|it| Some(it) != replica.status().cluster) {
             let reason = "the leader's admin address belongs to a replica of another cluster";
             return Err(Error::Rejected(reason.into()));
         }
-        match execute(&self.replica, envelope.request.clone(), envelope.timeout()).await {
+        match execute(&replica, request, envelope.timeout()).await {
             // A request is passed on only once, so that it cannot circulate.
             Err(Error::NotLeader(leader)) if envelope.relayed_in.is_none() => {
-                self.relay(leader, envelope).await
+                self.relay(&replica, leader, envelope).await
             }
             Ok(Reply::Status(mut report)) => {
-                let known = |at| Some((at, self.addresses.known(at)?.to_string()));
-                let known = report.addresses.iter().filter_map(known);
-                report.status.admin_addresses = known.map(|(at, it)| (at.node, it)).collect();
+                report.status.admin_addresses = self.admin_addresses(&report.addresses);
                 Ok(Reply::Status(report))
             }
             outcome => outcome,
         }
     }
 
-    /// Passes a request to the admin port of `leader`.
-    async fn relay(&self, leader: NodeId, envelope: Envelope) -> Result<Reply, Error> {
-        let status = self.replica.status();
+    async fn perform_on_host(&self, shards: &Shards, request: Request) -> Result<Reply, Error> {
+        let mut report = match request {
+            Request::Status => shards.report(..),
+            Request::Health => shards.health().await,
+            _ => {
+                let reason = "this is a host of shards: choose one with `--shard ID`";
+                return Err(Error::Rejected(reason.into()));
+            }
+        };
+        report.admin_addresses = self.admin_addresses(&report.addresses);
+        Ok(Reply::Host(Box::new(report)))
+    }
+
+    fn admin_addresses(&self, members: &[Address]) -> Vec<(NodeId, String)> {
+        let known = |at: &Address| Some((at.node, self.addresses.known(at)?.to_string()));
+        members.iter().filter_map(known).collect()
+    }
+
+    /// Passes a request to the admin port of `replica`'s `leader`.
+    async fn relay(
+        &self,
+        replica: &Handle,
+        leader: NodeId,
+        envelope: Envelope,
+    ) -> Result<Reply, Error> {
+        let status = replica.status();
         let member = status.addresses.iter().find(|at| at.node == leader);
         let address = member.and_then(|member| self.addresses.guess(member));
         let address = address.ok_or(Error::NotLeader(leader))?.to_string();
@@ -206,11 +237,11 @@ impl Shared {
 }
 
 impl BoundPort {
-    pub(crate) fn serve(self, replica: Handle) -> io::Result<AdminPort> {
+    pub(crate) fn serve(self, served: Served) -> io::Result<AdminPort> {
         let Self { listener, runtime, secret, addresses, local } = self;
         let places = Semaphore::new(CONNECTIONS_MAX);
         let refused = AtomicUsize::new(0);
-        let shared = Arc::new(Shared { replica, secret, addresses, places, refused });
+        let shared = Arc::new(Shared { served, secret, addresses, places, refused });
         let serve_port = async move {
             let limits = Limits {
                 connections_max: 2 * CONNECTIONS_MAX,
@@ -228,12 +259,12 @@ impl BoundPort {
 }
 
 fn is_report(request: &Request) -> bool {
-    matches!(request, Request::Status | Request::Health)
+    matches!(request.unwrapped(), Request::Status | Request::Health)
 }
 
 /// Receives a connection's request, and answers it.
 async fn answer(Visitor { stream, peer, place, .. }: Visitor, shared: Arc<Shared>) {
-    let mut call = match Call::accept(stream, &shared.secret, &shared.replica).await {
+    let mut call = match Call::accept(stream, &shared.secret).await {
         Ok(call) => call,
         Err(error) => {
             let total = shared.refused.fetch_add(1, Ordering::Relaxed) + 1;
@@ -256,7 +287,7 @@ async fn answer(Visitor { stream, peer, place, .. }: Visitor, shared: Arc<Shared
     };
     if let Ok(Envelope { request, .. }) = &call.request
         && !is_report(request)
-        && !matches!(request, Request::Sessions { .. })
+        && !matches!(request.unwrapped(), Request::Sessions { .. })
     {
         tracing::info!(%peer, ?request, "admin request");
     }

@@ -164,7 +164,7 @@ pub async fn serve(
     secret: &Secret,
     replica: &Handle,
 ) -> io::Result<()> {
-    let call = Call::accept(Box::new(stream), secret, replica).await?;
+    let call = Call::accept(Box::new(stream), secret).await?;
     call.answer(|envelope| execute(replica, envelope.request.clone(), envelope.timeout())).await
 }
 
@@ -176,11 +176,7 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) async fn accept(
-        stream: Box<dyn Duplex>,
-        secret: &Secret,
-        replica: &Handle,
-    ) -> io::Result<Self> {
+    pub(super) async fn accept(stream: Box<dyn Duplex>, secret: &Secret) -> io::Result<Self> {
         let mut guard = Guard::default();
         guard.secret.replace(secret.clone());
         let greeting = Greeting::accept(stream, &guard).await.map_err(|error| {
@@ -189,7 +185,7 @@ impl Call {
         })?;
         let (mut stream, incoming) = (greeting.channel.into_stream(), greeting.incoming);
         let mut welcome = BytesMut::new();
-        ReplicaMessage::welcome(replica, None).encode(&mut welcome);
+        ReplicaMessage::admin_welcome().encode(&mut welcome);
         write(&mut stream, &welcome).await?;
 
         let mut input = (&incoming[..]).chain(&mut stream);

@@ -9,10 +9,11 @@
 //! | `/ready/cluster` | like `/ready`, but it must also be safe to stop one replica |
 
 use super::page;
+use crate::Failure;
 use crate::sockets::{Duplex, Entrance, Limits, Listener, MONITORING_CONNECTIONS_MAX, Visitor};
 use crate::status::Verdict;
-use crate::{Failure, Handle};
 use parking_lot::Mutex;
+use quorate_replica::Served;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -43,8 +44,8 @@ const UNAVAILABLE: &str = "503 Service Unavailable";
 /// State that all requests share.
 #[derive(Debug)]
 pub(super) struct Site {
-    /// The replica, once it has started.
-    pub(super) replica: OnceLock<Handle>,
+    /// The replica or the host, once it has started.
+    pub(super) replica: OnceLock<Served>,
     answers: Arc<Semaphore>,
     page_checks: Arc<Semaphore>,
     scraped_at: Mutex<Option<Instant>>,
@@ -139,9 +140,9 @@ async fn reply(path: &str, site: &Site) -> (&'static str, String) {
                 .into(),
         ),
         ("/healthz", _) => (OK, "running\n".into()),
-        ("/ready", Some(replica)) => probe(replica.readiness().await, |it| it.ready),
+        ("/ready", Some(replica)) => probe(replica.readiness(false).await, |it| it.ready),
         ("/ready/cluster", Some(replica)) => {
-            probe(replica.cluster_readiness().await, |it| it.safe_to_stop)
+            probe(replica.readiness(true).await, |it| it.safe_to_stop)
         }
         ("/metrics" | "/ready" | "/ready/cluster", None) => {
             (UNAVAILABLE, "the replica is starting\n".into())
@@ -150,8 +151,10 @@ async fn reply(path: &str, site: &Site) -> (&'static str, String) {
     }
 }
 
-async fn metrics(replica: Handle, site: &Site) -> (&'static str, String) {
-    if site.scraped_at.lock().is_none_or(|at| at.elapsed() >= SCRAPE_GAP_MAX) {
+async fn metrics(replica: Served, site: &Site) -> (&'static str, String) {
+    if let Served::Replica(replica) = &replica
+        && site.scraped_at.lock().is_none_or(|at| at.elapsed() >= SCRAPE_GAP_MAX)
+    {
         drop(replica.health().await);
     }
     *site.scraped_at.lock() = Some(Instant::now());

@@ -6,15 +6,15 @@ mod page;
 use crate::builder::resolve;
 use crate::remote::{IdleRuntime, PortThread};
 use crate::sockets::{Listener, Port};
-use crate::{Builder, Handle, Replica, StartError};
+use crate::{Builder, Replica, StartError};
+use quorate_replica::Served;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 impl Builder {
     /// Opens an HTTP port with the status page at `/`, the [metrics](Handle::metrics) at
-    /// `/metrics`, and the probes `/healthz`, `/ready` and `/ready/cluster`. This is not available
-    /// for shards.
+    /// `/metrics`, and the probes `/healthz`, `/ready` and `/ready/cluster`.
     ///
     /// The port is read-only and has no login. It shows the members' addresses and the replica's
     /// problems, but none of your data. If you pass port 0, [`Replica::monitoring_address`] returns
@@ -30,14 +30,14 @@ impl Replica {
     /// Returns the address of the [monitoring port](Builder::monitoring), if there is one.
     #[must_use]
     pub fn monitoring_address(&self) -> Option<SocketAddr> {
-        self.monitoring.as_ref().map(|port| port.address)
+        self.process.monitoring_address()
     }
 }
 
 /// An open port with its thread. Dropping it closes the port.
 #[derive(Debug)]
 pub(crate) struct MonitoringPort {
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
     site: Arc<http::Site>,
     _thread: PortThread,
 }
@@ -64,7 +64,7 @@ impl MonitoringPort {
     }
 
     /// Until this is called, the port answers that the replica is starting.
-    pub(crate) fn attach(&self, replica: Handle) {
+    pub(crate) fn attach(&self, replica: Served) {
         self.site.replica.get_or_init(|| replica);
     }
 }

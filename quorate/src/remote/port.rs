@@ -108,12 +108,14 @@ impl Builder {
         }
     }
 
-    pub(crate) fn listen_for_clients(
+    /// Opens the client port, if there is one.
+    #[doc(hidden)]
+    pub fn listen_for_clients(
         &self,
-        address: &str,
         router: impl Router,
         may_be_front_end: bool,
-    ) -> Result<Listener, StartError> {
+    ) -> Result<Option<Listener>, StartError> {
+        let Some(address) = &self.clients else { return Ok(None) };
         let resolved = resolve("clients", address)?;
         let guard = self.guard(resolved)?;
         let spin = self.options.as_ref().map_or(quorate_replica::SPIN, |it| it.unstable.spin);
@@ -130,6 +132,7 @@ impl Builder {
         let streams = None::<super::listener::StreamPort>;
         let threads = Threads { sockets: self.choose_client_threads()?, may_be_front_end, spin };
         Listener::bind(resolved, streams, router, guard, threads)
+            .map(Some)
             .map_err(|source| StartError::ClientPort { address: address.into(), source })
     }
 }

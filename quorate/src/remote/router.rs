@@ -1,14 +1,14 @@
 //! [`Router`], which finds the replicas behind a client port.
 
-use quorate_replica::Handle;
+use quorate_replica::{Handle, Served};
 
 /// Selects the replica that serves a request.
 pub trait Router: Send + Sync + 'static {
     /// Returns the replica for the shard that the client asked for. Errors are sent to the client.
     fn route(&self, shard: Option<u16>) -> Result<Handle, RouteError>;
 
-    /// The replica whose health and metrics include the port. A port that shards share has none.
-    fn owner(&self) -> Option<Handle> {
+    /// The replica or host whose health and metrics include the port.
+    fn owner(&self) -> Option<Served> {
         None
     }
 }
@@ -39,8 +39,18 @@ impl Router for Handle {
             Some(_) => Err(RouteError::NotSharded),
         }
     }
+}
 
-    fn owner(&self) -> Option<Handle> {
+impl Router for Served {
+    fn route(&self, shard: Option<u16>) -> Result<Handle, RouteError> {
+        match (self, shard) {
+            (Self::Replica(replica), _) => replica.route(shard),
+            (Self::Host(shards), Some(id)) => shards.get(id).ok_or(RouteError::NotOpen { id }),
+            (Self::Host(_), None) => Err(RouteError::NoShard),
+        }
+    }
+
+    fn owner(&self) -> Option<Served> {
         Some(self.clone())
     }
 }

@@ -1,9 +1,9 @@
 //! Counts what happens on a client port, and reports when it turns clients away.
 
 use super::CLIENTS_MAX;
-use crate::Handle;
 use crate::sockets::{Culprit, LockoutDetector, Refusal};
 use crate::status::ServiceInfo;
+use quorate_replica::Served;
 use quorate_transport_tcp::rustls;
 use std::io;
 use std::net::SocketAddr;
@@ -111,7 +111,7 @@ impl Traffic {
     }
 
     /// Makes the port a part of `replica`'s metrics and health. Never returns.
-    pub(super) async fn report_to(self: Arc<Self>, replica: Option<Handle>) {
+    pub(super) async fn report_to(self: Arc<Self>, replica: Option<Served>) {
         let Some(replica) = replica else { return std::future::pending().await };
         let traffic = Arc::clone(&self);
         replica.describe_service(move |service| traffic.describe(service));

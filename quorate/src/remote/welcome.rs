@@ -76,6 +76,21 @@ impl Announcer {
 }
 
 impl ReplicaMessage {
+    /// The welcome of an admin port, which only completes the handshake.
+    pub(crate) fn admin_welcome() -> Self {
+        Self::Welcome {
+            version: VERSIONS.newest,
+            shard: 0,
+            node: crate::NodeId(0),
+            cluster: Cluster::default(),
+            application: crate::Bytes::new(),
+            leader: None,
+            command_bytes_max: 0,
+            election_timeout_us: 0,
+            streams: None,
+        }
+    }
+
     /// Builds the welcome message that completes the handshake. The replica sends it again when the
     /// members or the command size limit change, and as a heartbeat during a long query.
     #[must_use]

@@ -14,7 +14,8 @@ use super::{Tls, handshake};
 use crate::builder::Network;
 use crate::metrics::Kind;
 use crate::status::{Problem, Status};
-use crate::{Builder, Handle, NodeId};
+use crate::{Builder, NodeId};
+use quorate_replica::Served;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::ToSocketAddrs;
@@ -68,9 +69,9 @@ impl Monitor {
     }
 
     /// Reports to `replica` until it stops.
-    pub(crate) fn start(mut self, replica: Handle) -> io::Result<()> {
+    pub(crate) fn start(mut self, replica: Served) -> io::Result<()> {
         let ports: Vec<_> = self.ports.iter().map(Arc::downgrade).collect();
-        replica.add_metrics(move |page, _| {
+        replica.add_metrics(move |page| {
             let expiry = |files: Arc<Watched>| {
                 let key = files.port.setting("tls_certificate");
                 (format!("key=\"{key}\""), files.state().in_use.first_to_expire().1.end() as f64)
@@ -99,7 +100,7 @@ impl Monitor {
         quorate_ffi::thread::spawn("quorate-tls", run).map(drop)
     }
 
-    fn report(&self, replica: &Handle) {
+    fn report(&self, replica: &Served) {
         let rejection = self.peers.as_ref().and_then(|peers| peers.rejections.first_key_value());
         let rejection = rejection
             .map(|(peer, error)| Problem::PeerHandshakeFails { peer: *peer, error: error.clone() });
@@ -122,7 +123,7 @@ impl Watched {
 }
 
 impl PeerTest {
-    fn run(&mut self, replica: &Handle) {
+    fn run(&mut self, replica: &Served) {
         let state = self.files.state();
         // Until the first reload, the replica's own connections are the test.
         if state.reloads == 0 {
@@ -132,14 +133,15 @@ impl PeerTest {
             self.passed.clear();
         }
 
-        let status = replica.status();
-        let mut peers: Vec<NodeId> = status.peers.iter().map(|peer| peer.node).collect();
+        let statuses = replica.statuses();
+        let peers = statuses.iter().flat_map(|status| &status.peers);
+        let mut peers: BTreeSet<NodeId> = peers.map(|peer| peer.node).collect();
         self.rejections.retain(|peer, _| peers.contains(peer));
         peers.retain(|peer| !self.passed.contains(peer));
         let client = &state.in_use.config.client;
         std::thread::scope(|scope| {
             let start = |peer| {
-                let addresses = self.addresses(peer, &status);
+                let addresses = self.addresses(peer, &statuses);
                 let test = move || (peer, test(client, &addresses));
                 // Without a thread, the test is retried like that of an unreachable peer.
                 quorate_ffi::thread::spawn_scoped(scope, "quorate-tls", test).ok()
@@ -168,8 +170,9 @@ impl PeerTest {
 
     /// The addresses that the transport tries for `peer`: the one in the log, and the configured
     /// one.
-    fn addresses(&self, peer: NodeId, status: &Status) -> BTreeSet<String> {
-        let logged = status.addresses.iter().filter(|at| at.node == peer).map(|at| &at.peer);
+    fn addresses(&self, peer: NodeId, statuses: &[Status]) -> BTreeSet<String> {
+        let logged = statuses.iter().flat_map(|status| &status.addresses);
+        let logged = logged.filter(|at| at.node == peer).map(|at| &at.peer);
         let configured = self.members.iter().filter(|(node, _)| *node == peer).map(|(_, at)| at);
         logged.chain(configured).cloned().collect()
     }

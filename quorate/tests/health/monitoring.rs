@@ -44,8 +44,9 @@ fn metrics_match_the_server() {
     let exported = names(&served);
     assert_eq!(exported, names(&returned));
 
-    // The first two belong to the Redis server, and the last one needs TLS.
-    let absent = ["quorate_store_", "quorate_users_differ", "quorate_certificate_"];
+    // The first two belong to the Redis server, the third needs TLS, and the last a host.
+    let absent =
+        ["quorate_store_", "quorate_users_differ", "quorate_certificate_", "quorate_shard"];
     let script = get(cluster.replica(1), "/page/metrics.js").1;
     let documented = include_str!("../../../docs/reference/metrics.md");
     for text in [

@@ -5,19 +5,21 @@ use crate::client::health_check::Checks;
 use crate::client::shared::Shared;
 use crate::clock;
 use crate::status::metrics::{Page, process, rdma, service};
+use crate::status::verdict::judge_at_rest;
 use crate::status::{Problem, Report, ServiceInfo, Severity, Status};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
-type AddMetrics = dyn Fn(&mut Page, &Status) + Send + Sync;
+/// A host has no status.
+type AddMetrics = dyn Fn(&mut Page, Option<&Status>) + Send + Sync;
 type Describe = dyn Fn(&mut ServiceInfo) + Send + Sync;
 
-/// The state behind a replica's health checks, reports and metrics.
+/// The state behind the health checks, reports and metrics of a replica or a host.
 #[derive(Default)]
 pub(crate) struct SharedHealth {
     /// The data directory, unless the log is in memory.
@@ -33,7 +35,9 @@ pub(crate) struct SharedHealth {
     pub(crate) checks_seen: AtomicU64,
     /// Asks the replica's thread to commit an empty write.
     pub(crate) wants_probe: AtomicBool,
-    last_backup_seconds: AtomicU64,
+    pub(super) last_backup_seconds: AtomicU64,
+    /// The digest of the backup that the cluster was restored from, or will be.
+    pub(crate) origin: OnceLock<u64>,
 }
 
 #[derive(Clone, Default)]
@@ -57,6 +61,66 @@ impl SharedHealth {
         let _callbacks = self.callbacks.lock().take();
     }
 
+    /// Replaces the problems of `source`. Returns those that are worth a log line, or `None` if
+    /// nothing has changed.
+    pub(super) fn report(&self, source: &str, mut problems: Vec<Problem>) -> Option<Vec<Problem>> {
+        let mut reported = self.reported.lock();
+        if reported.get(source).map_or(&[][..], Vec::as_slice) == problems {
+            return None;
+        }
+        let before = match problems.is_empty() {
+            true => reported.remove(source),
+            false => reported.insert(source.into(), problems.clone()),
+        };
+        problems.retain(|problem| !before.iter().flatten().any(|it| is_alike(it, problem)));
+        Some(problems)
+    }
+
+    pub(super) fn reported(&self) -> Vec<Problem> {
+        self.reported.lock().values().flatten().cloned().collect()
+    }
+
+    pub(super) fn add_metrics(&self, add: Arc<AddMetrics>) {
+        self.callbacks.lock().iter_mut().for_each(|it| it.metrics.push(Arc::clone(&add)));
+    }
+
+    pub(super) fn describe_service(&self, describe: Arc<Describe>) {
+        self.callbacks.lock().iter_mut().for_each(|it| it.descriptions.push(Arc::clone(&describe)));
+    }
+
+    pub(super) fn service(&self) -> ServiceInfo {
+        let mut service = ServiceInfo {
+            version: env!("CARGO_PKG_VERSION").into(),
+            directory: self.directory.iter().map(|it| it.display().to_string()).collect(),
+            ..ServiceInfo::default()
+        };
+        self.callbacks().descriptions.iter().for_each(|describe| describe(&mut service));
+        service
+    }
+
+    /// Adds the metrics of the process, whose replicas have these `statuses`.
+    pub(super) fn add_process(&self, page: &mut Page, statuses: &[Status], problems: &[Problem]) {
+        page.gauges([(
+            "quorate_backup_last_success_time_seconds",
+            "Unix time of the last successful backup from this replica, or 0 if there was none \
+             since it started.",
+            self.last_backup_seconds.load(Ordering::Relaxed) as f64,
+        )]);
+        service::clients(page, &self.service(), problems);
+        if let Some(directory) = &self.directory {
+            service::disk(page, directory);
+        }
+        process::add(page);
+        let mut peers = statuses.iter().flat_map(|status| &status.peers);
+        let uses_rdma = peers.any(|peer| peer.link.configured_transport == "rdma");
+        rdma::add(page, uses_rdma.then_some(rdma::DEVICES.as_ref()));
+    }
+
+    /// Adds the application's metrics.
+    pub(super) fn add_application(&self, page: &mut Page, status: Option<&Status>) {
+        self.callbacks().metrics.iter().for_each(|add| add(page, status));
+    }
+
     /// A copy, so that a callback can use the handle.
     fn callbacks(&self) -> Callbacks {
         self.callbacks.lock().clone().unwrap_or_default()
@@ -74,19 +138,9 @@ pub(super) struct Examination {
 impl Shared {
     /// See [`Handle::report_problems`].
     pub(crate) fn report_problems(&self, source: &str, problems: Vec<Problem>) {
-        let mut reported = self.health.reported.lock();
-        if reported.get(source).map_or(&[][..], Vec::as_slice) == problems {
-            return;
-        }
-        let before = match problems.is_empty() {
-            true => reported.remove(source),
-            false => reported.insert(source.into(), problems.clone()),
-        };
-        drop(reported);
+        let Some(new) = self.health.report(source, problems) else { return };
         self.wake();
-
-        let is_new = |problem: &&Problem| !before.iter().flatten().any(|it| is_alike(it, problem));
-        for problem in problems.iter().filter(is_new) {
+        for problem in new {
             tracing::warn!("{}", problem.describe(&self.status.get().0));
         }
     }
@@ -95,7 +149,7 @@ impl Shared {
     pub(super) fn examine(&self) -> Examination {
         let (mut status, published_at) = self.status.get();
         let mut problems = Vec::from_iter(status.problem.take());
-        problems.extend(self.health.reported.lock().values().flatten().cloned());
+        problems.extend(self.health.reported());
         // Of equally urgent problems, the first one wins.
         status.problem = problems.iter().rev().max_by_key(|it| it.severity()).cloned();
 
@@ -144,17 +198,16 @@ impl Handle {
     /// Adds your own metrics. `add` runs on the thread that calls [`Handle::metrics`], each time,
     /// and is dropped when the replica stops.
     pub fn add_metrics(&self, add: impl Fn(&mut Page, &Status) + Send + Sync + 'static) {
-        if let Some(callbacks) = &mut *self.shared.health.callbacks.lock() {
-            callbacks.metrics.push(Arc::new(add));
-        }
+        let add = move |page: &mut Page, status: Option<&Status>| {
+            status.into_iter().for_each(|status| add(page, status));
+        };
+        self.shared.health.add_metrics(Arc::new(add));
     }
 
     /// Adds your service's version, data size and clients to `quorate status` and to the metrics.
     /// `describe` runs each time that they are read, and is dropped when the replica stops.
     pub fn describe_service(&self, describe: impl Fn(&mut ServiceInfo) + Send + Sync + 'static) {
-        if let Some(callbacks) = &mut *self.shared.health.callbacks.lock() {
-            callbacks.descriptions.push(Arc::new(describe));
-        }
+        self.shared.health.describe_service(Arc::new(describe));
     }
 
     /// Records for the metrics that a backup of this replica has just been stored. The alert
@@ -177,52 +230,30 @@ impl Handle {
         // A tag may be derived from secrets, as the server's digest of its users is.
         status.app_tag = 0;
         status.peers.iter_mut().for_each(|peer| peer.app_tag = 0);
-        Report { status, server: self.service(), verdict: None }
-    }
-
-    fn service(&self) -> ServiceInfo {
-        let health = &self.shared.health;
-        let mut service = ServiceInfo {
-            version: env!("CARGO_PKG_VERSION").into(),
-            directory: health.directory.iter().map(|it| it.display().to_string()).collect(),
-            ..ServiceInfo::default()
-        };
-        health.callbacks().descriptions.iter().for_each(|describe| describe(&mut service));
-        service
+        Report { status, server: self.shared.health.service(), verdict: None }
     }
 
     /// All of the replica's metrics in the Prometheus text format, including the ones from
     /// [`Handle::add_metrics`].
     ///
     /// This does not wait for a health check. It starts one every few seconds, and judges the
-    /// current status by the last one that has ended.
+    /// current status by the last one that has ended. A shard is judged by its status alone, so
+    /// that it can stay idle, and each of its samples has the label `shard`.
     #[must_use]
     pub fn metrics(&self) -> String {
-        let health = &self.shared.health;
         let examination = self.shared.examine();
         let Examination { status, problems, age } = &examination;
-        let mut page = Page::with_verdict(status, &self.current_verdict(&examination));
-        page.gauges([
-            (
-                "quorate_status_age_seconds",
-                "Time since the event loop last updated these metrics.",
-                age.as_secs_f64(),
-            ),
-            (
-                "quorate_backup_last_success_time_seconds",
-                "Unix time of the last successful backup from this replica, or 0 if there was none \
-                 since it started.",
-                health.last_backup_seconds.load(Ordering::Relaxed) as f64,
-            ),
-        ]);
-        service::clients(&mut page, &self.service(), problems);
-        if let Some(directory) = &health.directory {
-            service::disk(&mut page, directory);
-        }
-        process::add(&mut page);
-        let uses_rdma = status.peers.iter().any(|peer| peer.link.configured_transport == "rdma");
-        rdma::add(&mut page, uses_rdma.then_some(rdma::DEVICES.as_ref()));
-        health.callbacks().metrics.iter().for_each(|add| add(&mut page, status));
+        let mut page = Page::default();
+        page.shard = self.shared.shard;
+        let verdict = match page.shard {
+            Some(_) => judge_at_rest(status, problems),
+            None => self.current_verdict(&examination),
+        };
+        page.add_replica(status, &verdict);
+        let help = "Time since the event loop last updated these metrics.";
+        page.gauges([("quorate_status_age_seconds", help, age.as_secs_f64())]);
+        self.shared.health.add_process(&mut page, std::slice::from_ref(status), problems);
+        self.shared.health.add_application(&mut page, Some(status));
         page.into_text()
     }
 }

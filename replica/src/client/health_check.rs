@@ -45,11 +45,19 @@ struct Evidence {
 }
 
 /// Who reads a verdict.
-#[derive(Clone, Copy)]
-enum Audience {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Audience {
     Operator,
     /// Probes have no login, so they must not see the state machine's own text.
     Anyone,
+}
+
+impl Audience {
+    /// `problems` as this audience may see them.
+    pub(super) fn shown(self, problems: &[Problem]) -> Vec<Problem> {
+        let show = if self == Self::Operator { Problem::clone } else { Problem::redacted };
+        problems.iter().map(show).collect()
+    }
 }
 
 struct Check {
@@ -67,11 +75,7 @@ impl Check {
         let Examination { status, problems, .. } = examination;
         let Evidence { slot, asked_at } = self.evidence;
         let has_write = has_own_write(status, slot, Duration::ZERO) && !was_absent;
-        let shown = match self.audience {
-            Audience::Operator => problems,
-            Audience::Anyone => &problems.iter().map(Problem::redacted).collect(),
-        };
-        let verdict = judge(status, shown, slot, has_write);
+        let verdict = judge(status, &self.audience.shown(problems), slot, has_write);
         let is_reached = match self.scope {
             Scope::Replica => verdict.ready,
             Scope::Cluster => verdict.safe_to_stop,
@@ -118,7 +122,7 @@ impl Handle {
         self.check(Scope::Cluster, Audience::Anyone, |verdict| verdict)
     }
 
-    fn check<T: Send + 'static>(
+    pub(super) fn check<T: Send + 'static>(
         &self,
         scope: Scope,
         audience: Audience,

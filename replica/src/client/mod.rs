@@ -29,6 +29,7 @@ pub(crate) mod port_client;
 pub(crate) mod quota;
 pub(crate) mod request;
 pub(crate) mod sessions;
+pub(crate) mod shards;
 pub(crate) mod shared;
 pub(crate) mod subscription;
 pub(crate) mod view;

@@ -15,7 +15,7 @@ use crate::status::{Availability, Problem, SharedStatus, Status};
 use crate::threads::Parking;
 use bytes::Bytes;
 use quorate_consensus::batch::CommandLimit;
-use quorate_consensus::{Ballot, Nanos, RoleName, Slot};
+use quorate_consensus::{Ballot, Nanos, NodeId, RoleName, Slot};
 use quorate_transport::{BufferPool, Wake};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
@@ -40,6 +40,9 @@ pub(crate) struct Shared {
     /// All other requests, in order.
     pub(crate) requests: Mailbox<Request>,
     pub(crate) quota: Quota,
+    /// See [`crate::Internals`].
+    pub(crate) shard: Option<u16>,
+    pub(crate) contacts: Vec<NodeId>,
     /// [`NodeOptions::request_timeout`].
     pub(crate) request_timeout: Nanos,
     pub(crate) subscription_filter: Option<crate::SubscriptionFilter>,
@@ -116,6 +119,8 @@ impl Shared {
             batches: SharedBatches::new(buffer_pool.clone(), options.unstable.batch_bytes_max),
             requests: Mailbox::default(),
             quota: Quota::new(options.unstable.requests_max, options.command_bytes_max),
+            shard: options.internal.shard,
+            contacts: options.internal.contacts.clone(),
             request_timeout: nanos(options.request_timeout),
             subscription_filter: options.internal.subscription_filter.clone(),
             election_timeout: nanos(options.election_timeout_min),

@@ -1,5 +1,6 @@
 //! A replica's metrics in the Prometheus text format.
 
+mod host;
 mod page;
 pub(crate) mod process;
 pub(crate) mod rdma;
@@ -22,32 +23,51 @@ impl Page {
     pub fn new(status: &Status) -> Self {
         let is_serving = status.availability == Availability::Serving;
         let verdict = judge(status, status.problem.as_slice(), Slot::ZERO, is_serving);
-        Self::with_verdict(status, &verdict)
-    }
-
-    pub(crate) fn with_verdict(status: &Status, verdict: &Verdict) -> Self {
         let mut page = Self::default();
-        service::verdict(&mut page, verdict);
-        service::topology(&mut page, status);
-        page.replica(status);
-        page.peers(&status.peers);
-        page.replica_counters(status);
-        page.sessions_and_events(status);
-        page.latencies(status);
-        page.log(status);
-        page.checkpoints(&status.checkpoints);
+        page.add_replica(status, &verdict);
         page
     }
 
-    fn replica(&mut self, status: &Status) {
-        let build = format!("version=\"{}\"", env!("CARGO_PKG_VERSION"));
-        self.family(
-            Kind::Gauge,
-            "quorate_build_info",
-            "Always 1; the label holds the version.",
-            [(build, 1.0)],
-        );
+    pub(crate) fn add_replica(&mut self, status: &Status, verdict: &Verdict) {
+        service::verdict(self, status.node, status.problem.is_none(), verdict);
+        service::topology(self, status);
+        self.replica(status);
+        self.peers(&status.peers);
+        self.work(status);
+    }
 
+    /// The metrics that a host sums over its shards.
+    fn work(&mut self, status: &Status) {
+        self.gauges([
+            (
+                "quorate_diverged",
+                "1 if the replica's state has diverged from the majority's.",
+                flag(status.diverged),
+            ),
+            (
+                "quorate_waiting_requests",
+                "Requests waiting for a leader or for capacity.",
+                status.waiting_requests as f64,
+            ),
+            (
+                "quorate_commands_in_flight",
+                "Commands that were submitted but not yet applied.",
+                status.commands_in_flight as f64,
+            ),
+            (
+                "quorate_window_bytes",
+                "Size of the log entries held in memory.",
+                status.window_bytes as f64,
+            ),
+        ]);
+        self.replica_counters(status);
+        self.sessions_and_events(status);
+        self.latencies(status);
+        self.log(status);
+        self.checkpoints(&status.checkpoints);
+    }
+
+    fn replica(&mut self, status: &Status) {
         self.family(
             Kind::Gauge,
             "quorate_cluster_info",
@@ -78,16 +98,6 @@ impl Page {
         let leader = status.leader.map_or(0, |node| node.0);
         self.gauges([
             (
-                "quorate_healthy",
-                "1 if the status reports no problem.",
-                flag(status.problem.is_none()),
-            ),
-            (
-                "quorate_diverged",
-                "1 if the replica's state has diverged from the majority's.",
-                flag(status.diverged),
-            ),
-            (
                 "quorate_votes",
                 "1 if the replica's votes count toward a quorum.",
                 flag(status.votes),
@@ -116,21 +126,6 @@ impl Page {
             ("quorate_commit_slot", "Last committed slot.", status.commit_slot.0 as f64),
             ("quorate_applied_slot", "Last applied slot.", status.applied_slot.0 as f64),
             ("quorate_last_slot", "Last accepted slot.", status.last_slot.0 as f64),
-            (
-                "quorate_waiting_requests",
-                "Requests waiting for a leader or for capacity.",
-                status.waiting_requests as f64,
-            ),
-            (
-                "quorate_commands_in_flight",
-                "Commands that were submitted but not yet applied.",
-                status.commands_in_flight as f64,
-            ),
-            (
-                "quorate_window_bytes",
-                "Size of the log entries held in memory.",
-                status.window_bytes as f64,
-            ),
         ]);
     }
 

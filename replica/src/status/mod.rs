@@ -1,6 +1,7 @@
 //! A replica's status, for operators, metrics and tests.
 
 pub(crate) mod distribution;
+pub(crate) mod host;
 pub mod metrics;
 pub(crate) mod stages;
 pub(crate) mod verdict;
@@ -9,6 +10,7 @@ mod json;
 mod problem;
 mod report;
 
+pub use host::{HostReport, ShardReport, name_shards};
 pub use problem::{ApplicationProblem, Problem, Severity};
 pub use report::{ClientTraffic, Report, ServiceInfo};
 pub use verdict::{EVIDENCE_TIMEOUT, Verdict};

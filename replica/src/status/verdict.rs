@@ -6,7 +6,7 @@
 //! `client/health_check.rs` collects that evidence.
 
 use crate::status::{Availability, PeerStatus, Problem, Severity, Status};
-use quorate_consensus::{NodeId, Slot};
+use quorate_consensus::{LATE_SLOTS, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -45,6 +45,13 @@ pub struct Verdict {
     pub degradations: Vec<String>,
 }
 
+impl Verdict {
+    /// Whether there is nothing to report.
+    pub(crate) fn is_flawless(&self) -> bool {
+        self.safe_to_stop && self.warnings.is_empty() && self.degradations.is_empty()
+    }
+}
+
 /// What a check waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Scope {
@@ -70,7 +77,7 @@ pub(crate) fn has_own_write(status: &Status, slot: Slot, ago: Duration) -> bool 
         && status.last_reply_ms.is_some_and(|age| age <= RECENT_MS + ago.as_millis() as u64)
 }
 
-fn blocks_writes(problem: &Problem) -> bool {
+pub(super) fn blocks_writes(problem: &Problem) -> bool {
     problem.severity() == Severity::WritesRejected
         || matches!(problem, Problem::CertificateExpires { seconds_left: ..0, .. })
 }
@@ -131,6 +138,14 @@ pub(crate) fn judge(status: &Status, problems: &[Problem], slot: Slot, has_write
         warnings: texts(false),
         degradations: texts(true),
     }
+}
+
+/// The verdict on a shard from its status alone, because a write would wake it on every host. The
+/// voters only have to be close to the end of the log, which they reach at different times.
+pub(crate) fn judge_at_rest(status: &Status, problems: &[Problem]) -> Verdict {
+    let commits = status.peers.iter().map(|peer| peer.commit_slot);
+    let slot = Slot(commits.fold(status.commit_slot, Slot::max).0.saturating_sub(LATE_SLOTS));
+    judge(status, problems, slot, status.availability != Availability::Unavailable)
 }
 
 /// The first other voter that `status` does not show to be connected, healthy and at `slot`.

@@ -15,12 +15,13 @@ use super::handover::{Handover, State};
 use crate::client::local_client::LocalClient;
 use crate::clock::Clock;
 use crate::node::Turn;
-use crate::options::nanos;
+use crate::options::{NodeOptions, nanos};
 use crate::state::guard;
 use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::spin::Spin;
 use quorate_ffi::thread::{DedicatedCore, Launcher};
 use quorate_transport::Wake;
+use std::os::fd::BorrowedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
@@ -45,6 +46,14 @@ pub enum Polling {
     Adaptive(Duration),
     /// See [`crate::NodeOptions::dedicated_core`].
     OnCore(usize),
+}
+
+impl Polling {
+    /// What `options` ask for.
+    #[must_use]
+    pub fn of(options: &NodeOptions) -> Self {
+        options.dedicated_core.map_or(Self::Adaptive(options.unstable.spin), Self::OnCore)
+    }
 }
 
 /// A front end, and the buffers for its proposals and their outcomes.
@@ -137,10 +146,14 @@ pub trait Replicas: Send + 'static {
     /// Finishes an iteration. `busy` says whether it had any work, including tasks.
     fn end_turn(&mut self, busy: bool) -> Turn;
 
+    /// Makes input on the front end's file descriptor end [`Replicas::park`].
+    ///
+    /// # Errors
+    /// If the transport cannot wait on file descriptors.
+    fn wake_on(&mut self, descriptor: BorrowedFd<'_>) -> std::io::Result<()>;
+
     /// Whether the front end's file descriptor may have new input.
-    fn take_readable(&mut self) -> bool {
-        true
-    }
+    fn take_readable(&mut self) -> bool;
 
     /// Blocks until there is work or the timeout expires. Returns immediately if `interrupted`
     /// returns true. Whoever makes it true must also call [`Replicas::waker`].
@@ -148,6 +161,9 @@ pub trait Replicas: Send + 'static {
 
     /// Returns a waker that interrupts [`Replicas::park`].
     fn waker(&self) -> Arc<dyn Wake>;
+
+    /// Returns a function that asks the replicas to stop, from any thread.
+    fn stopper(&self) -> Box<dyn Fn() + Send + Sync>;
 
     /// Whether the replicas were asked to stop, and are ready for it.
     fn is_stopping(&self) -> bool;
@@ -167,25 +183,42 @@ struct Shared<R: Replicas> {
     start: Instant,
 }
 
-/// The threads that run one or more replicas. Dropping the driver does not stop them.
-#[derive(Debug)]
+/// The threads that run one or more replicas. Dropping the driver stops them.
 pub struct Driver {
     /// The main thread, the standby thread and their launcher; `None` once they are joined.
     threads: Option<[JoinHandle<()>; 3]>,
+    request_stop: Box<dyn Fn() + Send + Sync>,
+}
+
+impl std::fmt::Debug for Driver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Driver").field("threads", &self.threads).finish_non_exhaustive()
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.stop();
+    }
 }
 
 impl Driver {
     /// Starts the threads.
     ///
     /// # Errors
-    /// Fails if the system cannot create a thread, or the core is not available.
+    /// Fails if the system cannot create a thread, the core is not available, or the transport
+    /// cannot wait on the front end's file descriptor.
     pub fn start<R: Replicas>(
         name: &str,
-        replicas: R,
+        mut replicas: R,
         front_end: Option<Box<dyn FrontEnd>>,
         start: Instant,
         polling: Polling,
     ) -> std::io::Result<Self> {
+        if let Some(descriptor) = front_end.as_ref().and_then(|front_end| front_end.descriptor()) {
+            replicas.wake_on(descriptor)?;
+        }
+        let request_stop = replicas.stopper();
         let shared = Arc::new(Shared {
             waker: replicas.waker(),
             replicas: Mutex::new(Some(replicas)),
@@ -236,12 +269,8 @@ impl Driver {
         // The standby thread would otherwise keep the replicas, with their ports and files.
         let main = main.inspect_err(|_| unstarted.discard())?;
 
-        let mut driver = Self { threads: Some([main, standby, launcher_thread]) };
-        if let Ok(Err(error)) = placement.recv() {
-            driver.join();
-            return Err(error);
-        }
-        Ok(driver)
+        let driver = Self { threads: Some([main, standby, launcher_thread]), request_stop };
+        placement.recv().unwrap_or(Ok(())).map(|()| driver)
     }
 
     /// Whether the main thread is still running.
@@ -249,11 +278,12 @@ impl Driver {
         self.threads.as_ref().is_some_and(|[main, ..]| !main.is_finished())
     }
 
-    /// Waits until the replicas have stopped. They must already have been told to stop and woken
-    /// up. This also waits for a state machine task that is still running, unless the caller is a
-    /// state machine or runs on one of the driver's threads.
-    pub fn join(&mut self) {
+    /// Stops the replicas as [`NodeOptions::stop_timeout`] describes, and waits until they have
+    /// been dropped. It does not wait if the caller is a state machine or runs on one of the
+    /// driver's threads.
+    pub fn stop(&mut self) {
         let Some([main, standby, launcher]) = self.threads.take() else { return };
+        (self.request_stop)();
         let caller = std::thread::current().id();
         let is_own = [&main, &standby, &launcher].iter().any(|it| it.thread().id() == caller);
         if guard::is_executing() || is_own {

@@ -6,6 +6,7 @@ use crate::client::shared::Shared;
 use crate::clock::Clock;
 use crate::node::{Node, Task, Turn};
 use quorate_transport::Wake;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::Span;
@@ -134,6 +135,10 @@ impl Replicas for Hosted {
         Turn { busy: turn.busy || self.guard.0.has_requests(), ..turn }
     }
 
+    fn wake_on(&mut self, descriptor: BorrowedFd<'_>) -> std::io::Result<()> {
+        self.node.transport().wake_on(descriptor)
+    }
+
     fn take_readable(&mut self) -> bool {
         self.node.transport().take_readable()
     }
@@ -148,6 +153,11 @@ impl Replicas for Hosted {
 
     fn waker(&self) -> Arc<dyn Wake> {
         Arc::<Shared>::clone(&self.guard.0)
+    }
+
+    fn stopper(&self) -> Box<dyn Fn() + Send + Sync> {
+        let shared = Arc::clone(&self.guard.0);
+        Box::new(move || shared.stop())
     }
 
     fn is_stopping(&self) -> bool {

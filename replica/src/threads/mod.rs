@@ -1,8 +1,7 @@
 //! The threads that drive a replica, and the lock-free protocols between them.
 //!
-//! [`crate::Runner`] drives a single replica. Use the types in this module to drive many replicas
-//! on the same threads, as `quorate-shards` does. `ARCHITECTURE.md` explains the threading
-//! model.
+//! A [`Driver`] runs either one [`Hosted`] replica, or the scheduler of `quorate-shards` with many.
+//! `ARCHITECTURE.md` explains the threading model.
 //!
 //! `handover` and `parking` only depend on `atomic`, so that `tests/loom.rs` can compile the same
 //! files with loom's atomics and explore all of their interleavings.

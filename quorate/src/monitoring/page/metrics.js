@@ -24,7 +24,9 @@ export function snapshot(text) {
 
   const id = value('quorate_replica_id');
   if (!id) throw new Error('not the metrics of a replica');
-  const role = all('quorate_role').find((it) => it.value).role;
+  // A host of shards has sums instead of a role, a leader and slots.
+  const shards = value('quorate_shards');
+  const role = shards === undefined ? all('quorate_role').find((it) => it.value).role : 'host';
 
   const known = new Map(all('quorate_member_info').map((it) => [+it.member, it]));
   const ids = new Set([id, ...known.keys(), ...all('quorate_peer_up').map((it) => +it.peer)]);
@@ -54,6 +56,9 @@ export function snapshot(text) {
     cluster: all('quorate_cluster_info')[0]?.cluster_id,
     role,
     members,
+    shards,
+    ledShards: value('quorate_shards_led'),
+    troubledShards: value('quorate_shards_troubled'),
     leader: value('quorate_leader'),
     hasProblem: value('quorate_healthy') !== 1,
     acceptsWrites: value('quorate_accepts_writes') === 1,
@@ -63,7 +68,7 @@ export function snapshot(text) {
     isSafeToStop: value('quorate_safe_to_stop') === 1
       && members.every((it) => it.isUp || it.kind !== 'voter'),
     statusAgeSeconds: value('quorate_status_age_seconds'),
-    storageBackend: all('quorate_durability_info')[0].storage_backend,
+    storageBackend: all('quorate_durability_info')[0]?.storage_backend,
     version: all('quorate_build_info')[0].version,
     startedAt: value('process_start_time_seconds'),
     commitSlot: Math.max(...members.map((it) => it.commitSlot)),
@@ -92,7 +97,7 @@ export function snapshot(text) {
 
 /** Whether a snapshot shows neither a problem nor a warning. */
 export function isWell({ leader, acceptsWrites, isSafeToStop, hasProblem }) {
-  return leader > 0 && acceptsWrites && isSafeToStop && !hasProblem;
+  return leader !== 0 && acceptsWrites && isSafeToStop && !hasProblem;
 }
 
 /** The rates and latencies between two snapshots. Empty if the counters are not comparable. */
@@ -102,7 +107,7 @@ export function rates(before, after, seconds) {
   const latency = (name, rank) => quantile(before[name], after[name], rank);
   return {
     // Without this, an outage would look the same as an idle cluster.
-    isStalled: !after.leader || !after.isReady || (after.waiting > 0 && before.waiting > 0),
+    isStalled: after.leader === 0 || !after.isReady || (after.waiting > 0 && before.waiting > 0),
     writes: (after.writes - before.writes) / seconds,
     reads: (after.reads - before.reads) / seconds,
     requestP50: latency('requestLatency', 0.5),

@@ -75,6 +75,18 @@ function staleVerdict({ replica, failure, updatedAt }) {
   };
 }
 
+/** The health verdict of a host of shards. The problems name the shards. */
+function hostVerdict({ replica, problems }) {
+  const { id, shards, troubledShards } = replica;
+  const summary = `Host ${id} has ${plural(shards, 'shard')}`
+    + (troubledShards ? `, and ${integer(troubledShards)} of them need attention.` : '.');
+  const [level, title] = !replica.isReady ? ['bad', `Host ${id} is not ready`]
+    : !replica.acceptsWrites ? ['bad', 'Rejecting writes']
+      : !replica.isSafeToStop ? ['warning', 'Degraded']
+        : isWell(replica) ? ['good', 'Healthy'] : ['warning', 'Serving, with warnings'];
+  return { level, title, summary, problems };
+}
+
 /** The replica's own health verdict, in words. */
 function liveVerdict({ replica, problems }) {
   const { id, leader, members } = replica;
@@ -133,12 +145,13 @@ function tiles(replica) {
     html('div', { class: 'card' },
       html('dt', {}, name), html('dd', {}, value), html('dd', { class: 'note' }, note));
   const { leader, keys, dataBytesMax, diskFreeBytes } = replica;
+  const isHost = replica.role === 'host';
   // Only a key-value store has these metrics. For any other state, we know its checkpoint.
   const data = keys === undefined ? [
     tile('Commands', integer(replica.writes), 'applied since the start'),
-    replica.checkpointSlot
+    replica.checkpointBytes
       ? tile('Checkpoint', bytes(replica.checkpointBytes),
-        `at slot ${integer(replica.checkpointSlot)}`)
+        isHost ? 'in all shards' : `at slot ${integer(replica.checkpointSlot)}`)
       : tile('Checkpoint', 'None', 'on this replica'),
   ] : [
     tile('Keys', integer(keys), 'in all databases'),
@@ -151,11 +164,13 @@ function tiles(replica) {
     tile('Sessions', integer(sessions), `${integer(expiredSessions)} expired since the start`),
     tile('Feeds', integer(feeds), 'on this replica'),
     tile('Events', bytes(eventBytes),
-      oldestEventSlot ? `retained from slot ${integer(oldestEventSlot)}` : 'none retained'),
+      oldestEventSlot ? `retained from slot ${integer(oldestEventSlot)}`
+        : eventBytes ? 'retained' : 'none retained'),
   ] : [];
   return [
-    tile('Leader', leader ? `Replica ${leader}` : 'None',
-      `commit slot ${integer(replica.commitSlot)}`),
+    isHost ? tile('Shards', integer(replica.shards), `${integer(replica.ledShards)} led here`)
+      : tile('Leader', leader ? `Replica ${leader}` : 'None',
+        `commit slot ${integer(replica.commitSlot)}`),
     ...data,
     tile('Memory', bytes(replica.residentBytes), 'this process'),
     tile('Log', bytes(replica.logBytes),
@@ -281,7 +296,8 @@ function charts(replica) {
 
 export function render(state) {
   const { replica, failure, history, now, updatedAt } = state;
-  const verdict = failure ? staleVerdict(state) : liveVerdict(state);
+  const isHost = replica?.role === 'host';
+  const verdict = (failure ? staleVerdict : isHost ? hostVerdict : liveVerdict)(state);
   const name = replica?.service || 'Quorate';
   document.title = `${verdict.title} · ${name}${replica ? ` replica ${replica.id}` : ''}`;
   document.body.classList.toggle('is-stale', Boolean(failure));
@@ -292,11 +308,13 @@ export function render(state) {
   show('name', name);
   show('identity', replica.cluster && `cluster ${replica.cluster} · `,
     `replica ${replica.id} · version ${replica.version}`,
-    ` · storage: ${replica.storageBackend}`);
+    replica.storageBackend && ` · storage: ${replica.storageBackend}`);
   show('freshness', failure
     ? html('span', { class: 'pill stale' }, `Updated ${age((now - updatedAt) / 1000)} ago`)
     : html('span', { class: 'pill good' }, 'Live'));
   show('tiles', tiles(replica));
+  // Roles and lags differ from shard to shard.
+  document.querySelector('main > section').hidden = isHost;
   show('viewpoint', `as seen from replica ${replica.id}`);
   show('diagram', replica.members.length <= DIAGRAM_MEMBERS_MAX && diagram(replica));
   const pages = otherPages();

@@ -150,6 +150,7 @@ impl Parts {
         if origin.is_none() && self.checkpoints.log_from() > Slot::ZERO {
             return Err(NodeError::Backup);
         }
+        self.remember_origin(origin);
         tracing::info!("{}", Problem::NoCluster { missing: Vec::new() });
         let own = Candidate {
             incarnation: identity.incarnation,
@@ -159,6 +160,12 @@ impl Parts {
             version: self.application.versions().newest,
         };
         Ok(Phase::Bootstrapping(Bootstrap::new(*node, own, contacts.clone())))
+    }
+
+    fn remember_origin(&self, origin: Option<Origin>) {
+        if let Some(origin) = origin {
+            self.env.shared.health.origin.get_or_init(|| origin.digest);
+        }
     }
 
     /// Checks that this binary can run the state that the replica resumes from (rule V5).
@@ -197,6 +204,7 @@ impl Parts {
             return Err(UnsupportedVersion { needed, supported: settings.versions }.into());
         }
         self.check_stored_position(&record)?;
+        self.remember_origin(record.origin);
         let application = self.ownership.for_checkpoints();
         self.application.change(|state| {
             state.begin(&record);

@@ -2,6 +2,7 @@
 
 use crate::status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 use crate::text::is_unprintable;
+use std::collections::HashMap;
 use std::fmt::Write;
 
 /// Microseconds per second.
@@ -22,21 +23,46 @@ pub enum Kind {
 /// A page of metrics in the Prometheus text format.
 #[derive(Clone, Debug, Default)]
 pub struct Page {
-    /// The name and the text of each metric. The format requires its samples to be together.
-    families: Vec<(String, String)>,
+    /// The format requires the samples of a metric to be together.
+    families: Vec<Family>,
     /// The index of the metric that is being written.
     current: usize,
+    /// The shard that all samples describe.
+    pub(crate) shard: Option<u16>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Family {
+    name: String,
+    head: String,
+    /// The place and the value of each sample, by its name and labels.
+    samples: HashMap<String, (usize, f64)>,
 }
 
 impl Page {
     /// Returns the text. Serve it with the content type `text/plain; version=0.0.4`.
     #[must_use]
     pub fn into_text(self) -> String {
-        self.families.into_iter().map(|(_, text)| text).collect()
+        let mut text = String::new();
+        for Family { head, samples, .. } in self.families {
+            text += &head;
+            let mut samples = Vec::from_iter(samples);
+            samples.sort_unstable_by_key(|(_, (place, _))| *place);
+            for (series, (_, value)) in samples {
+                // Writing to a string cannot fail.
+                let _ = writeln!(text, "{series} {value}");
+            }
+        }
+        text
+    }
+
+    /// Removes the metrics whose names end in one of `suffixes`.
+    pub(super) fn remove(&mut self, suffixes: &[&str]) {
+        self.families.retain(|family| !suffixes.iter().any(|it| family.name.ends_with(it)));
     }
 
     /// Writes samples of one metric, each with its labels, for example `peer="2"`. If the page
-    /// already has the metric, they are added to it.
+    /// already has the metric, they are added to it. Samples with equal labels are summed.
     pub fn family(
         &mut self,
         kind: Kind,
@@ -95,22 +121,25 @@ impl Page {
             Kind::Counter => "counter",
             Kind::Histogram => "histogram",
         };
-        let known = self.families.iter().position(|(known, _)| known == name);
+        let known = self.families.iter().position(|known| known.name == name);
         self.current = known.unwrap_or(self.families.len());
         if known.is_none() {
             let help = printable(help);
             let head = format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
-            self.families.push((name.into(), head));
+            self.families.push(Family { name: name.into(), head, ..Family::default() });
         }
     }
 
     fn sample(&mut self, name: &str, labels: &str, value: f64) {
-        let (_, text) = &mut self.families[self.current];
-        // Writing to a string cannot fail.
-        let _ = match labels {
-            "" => writeln!(text, "{name} {value}"),
-            labels => writeln!(text, "{name}{{{}}} {value}", printable(labels)),
+        let series = match (self.shard, printable(labels).as_str()) {
+            (None, "") => name.to_owned(),
+            (None, labels) => format!("{name}{{{labels}}}"),
+            (Some(id), "") => format!("{name}{{shard=\"{id}\"}}"),
+            (Some(id), labels) => format!("{name}{{shard=\"{id}\",{labels}}}"),
         };
+        let samples = &mut self.families[self.current].samples;
+        let place = samples.len();
+        samples.entry(series).or_insert((place, 0.0)).1 += value;
     }
 }
 

@@ -3,14 +3,20 @@
 use super::page::printable;
 use super::{Kind, Page};
 use crate::status::{PeerStatus, Problem, ServiceInfo, Status, Verdict};
+use quorate_consensus::NodeId;
 use rustix::fs::statvfs;
 use std::path::Path;
 
 /// Maximum length of a label that contains an error message, in characters.
 const MESSAGE_CHARS_MAX: usize = 300;
 
-pub(super) fn verdict(page: &mut Page, verdict: &Verdict) {
+pub(super) fn verdict(page: &mut Page, node: NodeId, is_healthy: bool, verdict: &Verdict) {
+    let build = format!("version=\"{}\"", env!("CARGO_PKG_VERSION"));
+    let help = "Always 1; the label holds the version.";
+    page.family(Kind::Gauge, "quorate_build_info", help, [(build, 1.0)]);
     page.gauges([
+        ("quorate_replica_id", "ID of this replica.", f64::from(node.0)),
+        ("quorate_healthy", "1 if the status reports no problem.", f64::from(is_healthy)),
         (
             "quorate_accepts_writes",
             "1 if a write from this replica has just committed, and no problem keeps clients from \
@@ -32,8 +38,6 @@ pub(super) fn verdict(page: &mut Page, verdict: &Verdict) {
 
 /// Metrics about the members and the links to them.
 pub(super) fn topology(page: &mut Page, status: &Status) {
-    page.gauges([("quorate_replica_id", "ID of this replica.", f64::from(status.node.0))]);
-
     let members = status.configuration.iter().flat_map(|it| {
         let voters = it.voters.iter().map(|member| (member.node, "voter"));
         voters.chain(it.learners.iter().map(|member| (member.node, "learner")))
