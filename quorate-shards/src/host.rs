@@ -1,15 +1,23 @@
 //! [`Host`], which runs many replicated state machines in one process.
 
-use crate::links::ShardId;
+use crate::keeper::{Factory, Keeper};
+use crate::leaders;
 use crate::opener::Opener;
 use quorate::hosting::{Opened, Process, Template};
 use quorate::options::NodeOptions;
 use quorate::status::{HostReport, Problem};
 use quorate::{AnyStateMachine, Builder, Handle, NodeId, StartError};
-use quorate_replica::Served;
+use quorate_replica::{Budgets, Served};
+use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::Duration;
+
+/// How many bytes of events a shard retains by default, and all shards of a host together.
+const SHARD_EVENT_BYTES: usize = 4 << 20;
+const HOST_EVENT_BYTES: usize = 256 << 20;
 
 /// Sets defaults that are small enough to run a thousand shards in one process.
 /// [`Builder::options`] and [`Builder::adjust`] override them.
@@ -22,7 +30,6 @@ fn shard_options(options: &mut NodeOptions) {
     options.unstable.cache_bytes_max = 1 << 20;
     options.checkpoint_log_bytes = 8 << 20;
     options.log_tail_bytes = 2 << 20;
-    options.event_bytes_max = Some(4 << 20);
 
     // When all shards are active, a heartbeat waits for every other shard to run, on both hosts.
     options.heartbeat_interval = Duration::from_millis(100);
@@ -38,33 +45,76 @@ fn shard_options(options: &mut NodeOptions) {
 /// event loop thread, a few fsync threads, and the connections to other hosts. It is up to your
 /// application to decide which keys go to which shard.
 ///
-/// By default, a new shard has the members that were set on the builder. Use a [`ShardBuilder`] to
-/// give it different ones, and [`Handle::change_members`] to change them later.
-///
-/// Create a host with [`Host::start`]. You can share it between threads, and open and close shards
-/// concurrently. Dropping it stops all shards.
+/// Start a host with [`Host::start_with`], and it owns its shards. Use [`Host::start`] if your
+/// program decides which shards to open and where their leaders are. You can share a host between
+/// threads, and open and close shards concurrently. Dropping it stops all shards.
 #[derive(Debug)]
 pub struct Host {
+    /// Keeps the thread running that spreads the leaders, if the host owns its shards.
+    leaders: Option<Sender<()>>,
     process: Process,
     opener: Arc<Opener>,
 }
 
 impl Host {
-    /// Starts a host with no open shards. The limits in `builder` apply to each shard separately,
-    /// and their defaults are much smaller than for a single replica.
+    /// Starts a host that owns its shards. It reopens those in its directory, and spreads their
+    /// leaders over their hosts. The `quorate` command and [`quorate::admin::Hosts`] create, move,
+    /// restore and delete them, through the [admin port](Builder::admin).
+    ///
+    /// `factory` returns the state machine for a shard's ID, in its initial state. If that has its
+    /// own storage, it belongs in the directory that is passed along, which the host deletes with
+    /// the replica. Create the directory if you need it.
+    ///
+    /// The limits in `builder` apply to each shard separately, and their defaults are much smaller
+    /// than for a single replica. Only `event_bytes_max` and `checkpoint_bytes_per_second` are for
+    /// all shards together.
     ///
     /// # Errors
-    /// Returns a [`StartError`] if the options are invalid or not supported for shards, or if the
-    /// transport, a port or a thread cannot be started.
-    pub fn start(mut builder: Builder) -> Result<Self, StartError> {
-        let template = Template::new(&mut builder, shard_options)?;
-        let mut shared = None;
-        let process = builder.launch(&template.options.clone(), |transport, root| {
+    /// Returns a [`StartError`] if the options are invalid or not supported for shards, if the
+    /// transport, a port or a thread cannot be started, or if none of the stored shards can be
+    /// opened. If only some cannot, the host starts, and its [health](Host::health) names them.
+    pub fn start_with<F>(builder: Builder, factory: F) -> Result<Self, StartError>
+    where
+        F: Fn(u16, &Path) -> io::Result<Box<dyn AnyStateMachine>> + Send + Sync + 'static,
+    {
+        Self::launch(builder, Some(Box::new(factory)))
+    }
+
+    /// Starts a host with no open shards, which leaves it to your program to [open](Host::open)
+    /// them after each start, to place their leaders and to delete their files. A value that you
+    /// set for `event_bytes_max` applies to each shard.
+    ///
+    /// # Errors
+    /// As for [`Host::start_with`].
+    pub fn start(builder: Builder) -> Result<Self, StartError> {
+        Self::launch(builder, None)
+    }
+
+    fn launch(mut builder: Builder, factory: Option<Box<Factory>>) -> Result<Self, StartError> {
+        let mut template = Template::new(&mut builder, shard_options)?;
+        let (options, is_owner) = (&mut template.options, factory.is_some());
+        let event_bytes = match options.event_bytes_max {
+            None => HOST_EVENT_BYTES,
+            Some(bytes) if is_owner => bytes,
+            Some(_) => usize::MAX,
+        };
+        options.event_bytes_max.get_or_insert(SHARD_EVENT_BYTES);
+        options.internal.budgets = Some(Budgets::new(event_bytes));
+
+        let (options, mut shared) = (options.clone(), None);
+        let process = builder.launch(&options, |transport, root| {
             let (opener, scheduler) = Opener::new(template, transport, root)?;
             let opener = shared.insert(Arc::new(opener));
-            Ok(Opened::new(Served::Host(opener.shards.clone()), scheduler, opener.clock_start))
+            let served = Served::Host(opener.shards.clone());
+            let mut opened = Opened::new(served, scheduler, opener.clock_start);
+            if let Some(factory) = factory {
+                opened.owner = Some(Arc::new(Keeper::start(Arc::clone(opener), factory)?));
+            }
+            Ok(opened)
         })?;
-        Ok(Self { process, opener: shared.expect("the host was opened") })
+        let opener = shared.expect("the host was opened");
+        let spread = || leaders::spread(opener.shards.clone(), options.priority);
+        Ok(Self { leaders: is_owner.then(spread).transpose()?, process, opener })
     }
 
     /// Starts this host's replica of shard `id`, which must be in `0..=16383`.
@@ -145,10 +195,11 @@ impl Host {
     /// The log is kept, so you can open the shard again once [`Handle::is_stopped`] returns `true`.
     /// That doesn't happen until the state machine has returned from its current call. If you have
     /// removed this replica from the shard's members, close it and then delete its directory.
+    ///
+    /// A host that owns its shards reports a closed one as a problem, and reopens it at its next
+    /// start.
     pub fn close(&self, id: u16) {
-        let mut entries = self.opener.shards.entries();
-        entries.remove(&id);
-        self.opener.control.stop_shard(ShardId(id));
+        self.opener.close(id, self.leaders.is_some());
     }
 
     /// Returns `true` if the host's thread is running. The thread exits only when the host is

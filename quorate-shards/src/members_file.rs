@@ -117,7 +117,7 @@ fn replace(path: &Path, members: &Members) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-fn failure(path: &Path, source: io::Error) -> StartError {
+pub(super) fn failure(path: &Path, source: io::Error) -> StartError {
     StartError::File { path: path.into(), source }
 }
 

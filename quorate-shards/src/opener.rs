@@ -21,7 +21,7 @@ const SYNC_THREADS: usize = 4;
 #[derive(Debug)]
 pub(crate) struct Opener {
     pub(crate) shards: Shards,
-    pub(crate) control: Control,
+    control: Control,
     pub(crate) clock_start: Instant,
     /// The options of a log in the host's own directory.
     pub(crate) root: LogOptions,
@@ -61,6 +61,17 @@ impl Opener {
     pub(crate) fn log(&self, id: u16) -> LogOptions {
         let directory = self.root.directory.join(format!("shard-{id}"));
         LogOptions { directory, ..self.root.clone() }
+    }
+
+    /// Tells the replica of shard `id` to stop, and returns it. If it `stays`, it remains in the
+    /// host's reports.
+    pub(crate) fn close(&self, id: u16, stays: bool) -> Option<Handle> {
+        let mut entries = self.shards.entries();
+        let handle = entries.get(&id)?.handle()?.clone();
+        entries.remove(&id);
+        entries.extend(stays.then(|| (id, ShardEntry::Closed(handle.clone()))));
+        self.control.stop_shard(ShardId(id));
+        Some(handle)
     }
 
     /// See [`crate::Host::open`].

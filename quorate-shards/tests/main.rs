@@ -9,6 +9,7 @@ mod disasters;
 mod hosts;
 mod logs;
 mod members;
+mod owning;
 mod parity;
 mod ports;
 mod runner;

@@ -1,5 +1,6 @@
 //! Gives `quorate-shards` the access it needs to start many replicas from one [`Builder`].
 
+pub use crate::admin::host::Owner;
 pub use crate::builder::start::{Opened, Process, open_node};
 use crate::builder::{SHARD_SEGMENT_BYTES, set_members};
 use crate::members::Address;

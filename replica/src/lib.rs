@@ -30,6 +30,7 @@
 #![forbid(unsafe_code)]
 
 mod arena;
+mod budgets;
 mod checkpoint;
 mod client;
 mod clock;
@@ -46,6 +47,7 @@ mod status;
 mod text;
 pub mod threads;
 
+pub use budgets::Budgets;
 pub use checkpoint::view::CheckpointView;
 pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
 pub use client::absences::Absences;

@@ -135,11 +135,12 @@ pub struct NodeOptions {
     pub retained_log_bytes_max: u64,
     /// How many bytes of the newest [events](crate::Context::emit) to keep for subscribers, in
     /// memory and in each checkpoint. Default: 64 MiB, or 4 MiB for a shard, and for a durable
-    /// state machine, which stores them with each commit.
+    /// state machine, which stores them with each commit. A host that owns its shards divides this
+    /// among them.
     pub event_bytes_max: Option<usize>,
     /// The bandwidth limit for checkpoints in bytes per second, for reads and writes combined; 0
     /// means no limit. It is lifted while a snapshot goes to a peer and nothing is being written,
-    /// except for a shard. Default: 64 MiB.
+    /// except on a host, whose shards share it. Default: 64 MiB.
     pub checkpoint_bytes_per_second: u64,
     /// A CPU reserved for the replica's thread, numbered as in `taskset`. The thread is pinned to
     /// it and polls without ever yielding or blocking, whatever [`UnstableOptions::spin`] says.
@@ -222,6 +223,8 @@ pub struct Internals {
     pub contacts: Vec<NodeId>,
     /// The shard, if the process runs several.
     pub shard: Option<u16>,
+    /// What it shares with the other shards.
+    pub budgets: Option<Arc<crate::Budgets>>,
     /// A random number that identifies this process's session and seeds the election timeouts.
     pub seed: u64,
     /// The known addresses of members. The next membership change publishes them.

@@ -60,7 +60,7 @@ pub async fn execute(
         }
         Request::Sessions { after } => list_sessions(timed, &after).await,
         Request::EndSession { name } => end_session(timed, &name).await,
-        Request::Shard { .. } => Err(Error::Rejected(
+        Request::Shard { .. } | Request::Host(_) => Err(Error::Rejected(
             "this is a single replica, and not a host of shards: leave out the shard".into(),
         )),
     }

@@ -2,7 +2,8 @@
 //!
 //! [`Builder::admin`](crate::Builder::admin) opens a port for these requests, and the `quorate`
 //! command sends them. To send one from a program, use [`call`]. To offer them through your own
-//! protocol instead, pass them to [`execute`].
+//! protocol instead, pass them to [`execute`]. [`Hosts`] creates, moves, restores and deletes
+//! shards.
 //!
 //! ```no_run
 //! use quorate::admin::{self, Reply, Request};
@@ -23,12 +24,15 @@
 mod addresses;
 mod backup;
 mod execute;
+pub(crate) mod host;
+mod hosts;
 pub mod json;
 pub(crate) mod port;
 mod protocol;
 
 pub use backup::{Backup, BackupPart};
 pub use execute::execute;
+pub use hosts::{Hosts, Survey};
 pub use protocol::{call, serve};
 
 use crate::NodeId;
@@ -100,6 +104,9 @@ pub enum Request {
         /// Any of the other requests.
         request: Box<Request>,
     },
+    /// A step of one of the calls of [`Hosts`].
+    #[doc(hidden)]
+    Host(host::Step),
 }
 
 impl Request {

@@ -1,6 +1,7 @@
 //! The port on which a replica takes admin requests.
 
 use super::addresses::{AdminAddresses, Listed};
+use super::host::{Owner, Step, Upload, take_step};
 use super::protocol::{self, Call, Envelope};
 use super::{Error, Reply, Request, execute};
 use crate::builder::resolve;
@@ -15,7 +16,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -143,6 +143,7 @@ pub(crate) struct AdminPort {
 /// What all connections share.
 struct Shared {
     served: Served,
+    owner: Option<Arc<dyn Owner>>,
     secret: Secret,
     addresses: AdminAddresses,
     /// A permit for each request in progress.
@@ -152,14 +153,16 @@ struct Shared {
 }
 
 impl Shared {
-    async fn perform(&self, envelope: Envelope) -> Result<Reply, Error> {
+    async fn perform(&self, envelope: Envelope, upload: Upload) -> Result<Reply, Error> {
         let (replica, request) = match (&self.served, envelope.request.clone()) {
             (Served::Replica(replica), request) => (replica.clone(), request),
             (Served::Host(shards), Request::Shard { id, request }) => {
                 let closed = || Error::Rejected(RouteError::NotOpen { id }.to_string());
                 (shards.get(id).ok_or_else(closed)?, *request)
             }
-            (Served::Host(shards), request) => return self.perform_on_host(shards, request).await,
+            (Served::Host(shards), request) => {
+                return self.perform_on_host(shards, request, upload).await;
+            }
         };
         // Clusters on the same host may share a secret, and the sender may have guessed our
         // address.
@@ -180,10 +183,17 @@ impl Shared {
         }
     }
 
-    async fn perform_on_host(&self, shards: &Shards, request: Request) -> Result<Reply, Error> {
+    async fn perform_on_host(
+        &self,
+        shards: &Shards,
+        request: Request,
+        upload: Upload,
+    ) -> Result<Reply, Error> {
         let mut report = match request {
             Request::Status => shards.report(..),
             Request::Health => shards.health().await,
+            Request::Host(Step::Locate { id }) => shards.report(id..=id),
+            Request::Host(step) => return take_step(self.owner.clone(), step, upload).await,
             _ => {
                 let reason = "this is a host of shards: choose one with `--shard ID`";
                 return Err(Error::Rejected(reason.into()));
@@ -211,21 +221,7 @@ impl Shared {
         let address = address.ok_or(Error::NotLeader(leader))?.to_string();
 
         let envelope = Envelope { relayed_in: status.cluster, ..envelope };
-        let call = async {
-            let mut refusal = io::ErrorKind::PermissionDenied.into();
-            // During a rotation, the leader may have only one of our secrets.
-            for secret in self.secret.alternatives() {
-                let stream = TcpStream::connect(&address).await?;
-                stream.set_nodelay(true)?;
-                match protocol::send(Box::new(stream), &secret, &envelope).await {
-                    Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                        refusal = error
-                    }
-                    outcome => return outcome,
-                }
-            }
-            Err(refusal)
-        };
+        let call = protocol::dial(&address, &self.secret, &envelope, None);
         let patience = envelope.timeout().saturating_add(RELAY_MARGIN);
         let outcome = timeout(patience, call).await.unwrap_or_else(|late| Err(late.into()));
         outcome.unwrap_or_else(|error: io::Error| {
@@ -237,11 +233,15 @@ impl Shared {
 }
 
 impl BoundPort {
-    pub(crate) fn serve(self, served: Served) -> io::Result<AdminPort> {
+    pub(crate) fn serve(
+        self,
+        served: Served,
+        owner: Option<Arc<dyn Owner>>,
+    ) -> io::Result<AdminPort> {
         let Self { listener, runtime, secret, addresses, local } = self;
         let places = Semaphore::new(CONNECTIONS_MAX);
         let refused = AtomicUsize::new(0);
-        let shared = Arc::new(Shared { served, secret, addresses, places, refused });
+        let shared = Arc::new(Shared { served, owner, secret, addresses, places, refused });
         let serve_port = async move {
             let limits = Limits {
                 connections_max: 2 * CONNECTIONS_MAX,
@@ -259,7 +259,10 @@ impl BoundPort {
 }
 
 fn is_report(request: &Request) -> bool {
-    matches!(request.unwrapped(), Request::Status | Request::Health)
+    matches!(
+        request.unwrapped(),
+        Request::Status | Request::Health | Request::Host(Step::Locate { .. })
+    )
 }
 
 /// Receives a connection's request, and answers it.
@@ -283,7 +286,7 @@ async fn answer(Visitor { stream, peer, place, .. }: Visitor, shared: Arc<Shared
                 "the admin port has reached its limit of {CONNECTIONS_MAX} requests in progress"
             )));
         }
-        return drop(call.answer(|envelope| shared.perform(envelope)).await);
+        return drop(call.answer(|envelope, upload| shared.perform(envelope, upload)).await);
     };
     if let Ok(Envelope { request, .. }) = &call.request
         && !is_report(request)
@@ -293,5 +296,5 @@ async fn answer(Visitor { stream, peer, place, .. }: Visitor, shared: Arc<Shared
     }
     place.set_login(true);
     // An operator may disconnect at any time.
-    let _ = call.answer(|envelope| shared.perform(envelope)).await;
+    let _ = call.answer(|envelope, upload| shared.perform(envelope, upload)).await;
 }

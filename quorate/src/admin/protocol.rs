@@ -5,6 +5,7 @@
 //! ```text
 //! frame    = length u32 (little endian, of what follows), kind u8, body
 //! operator:  request  body = JSON: {"timeout_ms": …, "request": …, "relayed_in": cluster or null}
+//!            bytes    body = bytes   A restore's backup, which ends with an empty frame.
 //! replica:   outcome  body = JSON: {"Ok": reply} or {"Err": error}
 //!            size     body = u64     These two only answer a backup request. The first
 //!            bytes    body = bytes   frame is a size, and the last an outcome.
@@ -13,6 +14,7 @@
 //! No kind is also a kind of the client protocol, so neither port can misread the other's frames.
 
 use super::backup::PartSender;
+use super::host::{Step, Upload};
 use super::json::{decode_outcome, encode_outcome};
 use super::{Backup, BackupPart, Error, Reply, Request, execute};
 use crate::remote::protocol::ReplicaMessage;
@@ -21,21 +23,30 @@ use crate::sockets::Duplex;
 use crate::{ClientOptions, Handle, Secret};
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 const REQUEST: u8 = 64;
 const OUTCOME: u8 = 65;
 const SIZE: u8 = 66;
 const BYTES: u8 = 67;
 
-/// The largest request holds two addresses.
+/// The largest request holds the addresses of a shard's members.
 const REQUEST_BYTES_MAX: u32 = 16 << 10;
 /// A backup is read in parts of about 1 MiB, and a list of sessions has at most about 3 MiB.
 const REPLY_BYTES_MAX: u32 = 4 << 20;
 /// How long the other end has to take a frame.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a host has to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The size of the parts in which a backup is sent to a host.
+const UPLOAD_BYTES: u64 = 1 << 20;
 
 /// A request as it travels.
 #[derive(Serialize, Deserialize)]
@@ -47,6 +58,11 @@ pub(super) struct Envelope {
 }
 
 impl Envelope {
+    pub(super) fn new(request: Request, timeout: Duration) -> Self {
+        let timeout_ms = timeout.as_millis().try_into().unwrap_or(u64::MAX);
+        Self { timeout_ms, request, relayed_in: None }
+    }
+
     pub(super) fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
@@ -68,18 +84,69 @@ pub async fn call(
     request: &Request,
     timeout: Duration,
 ) -> io::Result<Result<Reply, Error>> {
-    let timeout_ms = timeout.as_millis().try_into().unwrap_or(u64::MAX);
-    let envelope = Envelope { timeout_ms, request: request.clone(), relayed_in: None };
-    send(Box::new(stream), secret, &envelope).await
+    send(Box::new(stream), secret, &Envelope::new(request.clone(), timeout), None).await
 }
 
-pub(super) async fn send(
+/// Connects to `address`, and sends a request with the file that belongs to it, if any.
+pub(super) async fn dial(
+    address: &str,
+    secret: &Secret,
+    envelope: &Envelope,
+    upload: Option<&Path>,
+) -> io::Result<Result<Reply, Error>> {
+    let mut refusal = io::ErrorKind::PermissionDenied.into();
+    // During a rotation, the other end may have only one of our secrets.
+    for secret in secret.alternatives() {
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+        stream.set_nodelay(true)?;
+        match send(Box::new(stream), &secret, envelope, upload).await {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => refusal = error,
+            outcome => return outcome,
+        }
+    }
+    Err(refusal)
+}
+
+async fn send_upload(stream: &mut Box<dyn Duplex>, path: &Path) -> io::Result<()> {
+    use std::io::Read;
+    let file = File::open(path)?;
+    loop {
+        let (mut rest, mut part) = (file.try_clone()?.take(UPLOAD_BYTES), Vec::new());
+        let read = tokio::task::spawn_blocking(move || rest.read_to_end(&mut part).map(|_| part));
+        let part = read.await??;
+        write_frame(stream, BYTES, &part).await?;
+        if part.is_empty() {
+            return Ok(());
+        }
+    }
+}
+
+/// Reads to the end even if nobody wants the parts, because only then does the sender read the
+/// outcome.
+async fn receive_upload(
+    stream: &mut Box<dyn Duplex>,
+    parts: mpsc::Sender<Bytes>,
+) -> io::Result<()> {
+    loop {
+        match timeout(WRITE_TIMEOUT, read_frame(stream, REPLY_BYTES_MAX)).await?? {
+            (BYTES, part) if part.is_empty() => return Ok(()),
+            (BYTES, part) => drop(parts.send(part).await),
+            _ => return Err(malformed()),
+        }
+    }
+}
+
+async fn send(
     stream: Box<dyn Duplex>,
     secret: &Secret,
     envelope: &Envelope,
+    upload: Option<&Path>,
 ) -> io::Result<Result<Reply, Error>> {
     let mut stream = log_in(stream, secret).await?;
     write_frame(&mut stream, REQUEST, &serde_json::to_vec(envelope)?).await?;
+    if let Some(path) = upload {
+        send_upload(&mut stream, path).await?;
+    }
 
     match read_frame(&mut stream, REPLY_BYTES_MAX).await? {
         (OUTCOME, body) => decode_outcome(&body),
@@ -165,7 +232,7 @@ pub async fn serve(
     replica: &Handle,
 ) -> io::Result<()> {
     let call = Call::accept(Box::new(stream), secret).await?;
-    call.answer(|envelope| execute(replica, envelope.request.clone(), envelope.timeout())).await
+    call.answer(|envelope, _| execute(replica, envelope.request.clone(), envelope.timeout())).await
 }
 
 /// A request from an operator who has proved to know the secret.
@@ -202,14 +269,23 @@ impl Call {
     }
 
     /// Has `perform` carry out the request, and sends the outcome.
-    pub(super) async fn answer<F>(self, perform: impl FnOnce(Envelope) -> F) -> io::Result<()>
+    pub(super) async fn answer<F>(
+        self,
+        perform: impl FnOnce(Envelope, Upload) -> F,
+    ) -> io::Result<()>
     where
         F: Future<Output = Result<Reply, Error>>,
     {
         let Self { mut stream, request } = self;
+        let (parts, upload) = Upload::channel();
         let outcome = match request {
+            Ok(envelope) if matches!(envelope.request, Request::Host(Step::Restore { .. })) => {
+                let receive = receive_upload(&mut stream, parts);
+                let (outcome, received) = tokio::join!(perform(envelope, upload), receive);
+                received.map(|()| outcome)?
+            }
             Ok(envelope) => tokio::select! {
-                outcome = perform(envelope) => outcome,
+                outcome = perform(envelope, upload) => outcome,
                 // The operator has gone, so a membership change must not continue unattended.
                 _ = stream.read_u8() => return Err(io::ErrorKind::ConnectionAborted.into()),
             },
@@ -250,7 +326,7 @@ async fn write(stream: &mut Box<dyn Duplex>, bytes: &[u8]) -> io::Result<()> {
         stream.write_all(bytes).await?;
         stream.flush().await
     };
-    tokio::time::timeout(WRITE_TIMEOUT, written).await?
+    timeout(WRITE_TIMEOUT, written).await?
 }
 
 async fn read_frame(

@@ -22,12 +22,21 @@ pub struct Opened<R> {
     served: Served,
     replicas: R,
     clock_start: Instant,
+    /// What opens and deletes shards for the admin port.
+    #[cfg(feature = "client")]
+    pub owner: Option<Arc<dyn crate::admin::host::Owner>>,
 }
 
 impl<R> Opened<R> {
     /// `clock_start` is the start of the replicas' monotonic clock.
     pub fn new(served: Served, replicas: R, clock_start: Instant) -> Self {
-        Self { served, replicas, clock_start }
+        Self {
+            served,
+            replicas,
+            clock_start,
+            #[cfg(feature = "client")]
+            owner: None,
+        }
     }
 }
 
@@ -99,7 +108,7 @@ impl Builder {
             port.attach(served.clone());
         }
         #[cfg(feature = "client")]
-        let admin = admin.map(|port| port.serve(served.clone())).transpose()?;
+        let admin = admin.map(|port| port.serve(served.clone(), opened.owner)).transpose()?;
         let front_end = self.front_end.map(Mutex::into_inner);
         #[cfg(feature = "client")]
         let front_end = front_end.or_else(|| listener.as_ref()?.front_end());

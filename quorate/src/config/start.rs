@@ -56,11 +56,10 @@ impl Config {
         if let Some(files) = self.remote_tls_files() {
             builder = builder.client_tls(files.open().map_err(ConfigError::new)?);
         }
-        if let Some(((_, address), file)) =
-            self.admin_address().zip(self.admin.secret_file.as_ref())
+        if let Some((_, address)) =
+            self.admin_address().filter(|_| self.admin.secret_file.is_some())
         {
-            let secret = read_secret(file).map_err(|it| it.at("admin.secret_file"))?;
-            builder = builder.admin(address, secret);
+            builder = builder.admin(address, self.admin_secret()?);
         }
         if let Some(address) = &self.metrics.listen {
             builder = builder.monitoring(address);
@@ -186,6 +185,13 @@ impl Config {
     pub(super) fn admin_address(&self) -> Option<Listen<'_>> {
         let listen = self.admin.listen.as_ref().map(|it| ("admin.listen", it));
         listen.or_else(|| Some(("member.admin", self.member(self.replica.node)?.admin.as_ref()?)))
+    }
+
+    pub(crate) fn admin_secret(&self) -> Result<crate::Secret, ConfigError> {
+        let Some(file) = &self.admin.secret_file else {
+            bail!("there is no admin secret: set `secret_file` under [admin]");
+        };
+        read_secret(file).map_err(|it| it.at("admin.secret_file"))
     }
 
     /// The members' admin addresses. If none is listed, this is the replica's own `admin.listen`.

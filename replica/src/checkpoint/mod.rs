@@ -31,6 +31,7 @@ mod snapshot;
 pub(crate) mod view;
 mod worker;
 
+use crate::budgets::Budgets;
 use crate::checkpoint::view::CheckpointView;
 use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
@@ -176,6 +177,8 @@ struct Queue {
     summary: Summary,
     /// Bandwidth limit in bytes per second, if the worker has a thread; 0 for no limit.
     drive: Option<u64>,
+    /// The host, if other workers share that limit.
+    budgets: Option<Arc<Budgets>>,
     /// See [`CheckpointSteps::set_unthrottled`].
     is_unthrottled: bool,
     running: bool,
@@ -281,6 +284,11 @@ impl CheckpointSteps {
         self.run_if_due(&mut queue);
     }
 
+    /// Makes the bandwidth limit apply to all workers with these `budgets` together.
+    pub(crate) fn share(&self, budgets: &Arc<Budgets>) {
+        self.shared.queue().budgets = Some(Arc::clone(budgets));
+    }
+
     /// Lifts the bandwidth limit until the thread has no more work.
     pub(crate) fn hurry(&self) {
         let mut queue = self.shared.queue();
@@ -340,13 +348,13 @@ impl CheckpointSteps {
             let moved = self.step();
 
             let mut queue = self.shared.queue();
-            if bytes_per_second > 0 && moved > 0 && !queue.stop {
+            let may_pause =
+                |queue: &mut Queue| !queue.stop && !queue.is_hurried && !queue.is_unthrottled;
+            if bytes_per_second > 0 && moved > 0 && may_pause(&mut queue) {
                 let nanos = moved.saturating_mul(1_000_000_000) / bytes_per_second;
                 let pause = Duration::from_nanos(nanos);
-                let stopped = &self.shared.stopped;
-                let may_pause =
-                    |queue: &mut Queue| !queue.stop && !queue.is_hurried && !queue.is_unthrottled;
-                stopped.wait_while_for(&mut queue, may_pause, pause);
+                let pause = queue.budgets.as_ref().map_or(pause, |host| host.queue_for(pause));
+                self.shared.stopped.wait_while_for(&mut queue, may_pause, pause);
             }
             if queue.stop || !queue.is_due() {
                 queue.running = false;

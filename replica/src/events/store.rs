@@ -10,6 +10,7 @@ use super::encoding::{last_place, pairs, take_record};
 use super::feed::{EventPage, EventSource};
 use super::position::{Place, Position};
 use super::retained::{Retained, cost};
+use crate::budgets::Budgets;
 use crate::client::outcome::{Failure, Reason};
 use crate::status::EventStatus;
 use bytes::Bytes;
@@ -60,6 +61,8 @@ pub(crate) struct EventStore {
 struct Index {
     retained: Retained,
     bytes_max: usize,
+    /// A host may allow less.
+    budgets: Option<Arc<Budgets>>,
     /// The topics that have events or waiting subscribers.
     topics: HashMap<Box<[u8]>, Topic>,
     condition: Condition,
@@ -80,6 +83,11 @@ impl EventStore {
         let index = Mutex::new(Index { bytes_max, ..Index::default() });
         let (feeds, sampled_bytes, sampled_oldest_slot) = Default::default();
         Arc::new(Self { queue: SegQueue::new(), index, feeds, sampled_bytes, sampled_oldest_slot })
+    }
+
+    /// Limits the events to this replica's share of `budgets`, from the next one on.
+    pub(crate) fn share(&self, budgets: &Arc<Budgets>) {
+        self.with(|index, _| index.budgets = Some(Arc::clone(budgets)));
     }
 
     /// Never blocks. While a subscriber holds the lock, this repeats the last figures.
@@ -175,8 +183,10 @@ impl EventStore {
 impl Index {
     fn drain(&mut self, queue: &SegQueue<Bytes>, woken: &mut Woken) {
         while let Some(block) = queue.pop() {
+            let share = self.budgets.as_ref().map_or(usize::MAX, |it| it.event_bytes_each());
+            let bytes_max = self.bytes_max.min(share);
             // Trim first, so that even a slot above the limit reaches those who are waiting for it.
-            let room = self.bytes_max.saturating_sub(cost(&block));
+            let room = bytes_max.saturating_sub(cost(&block));
             while self.retained.bytes() > room
                 && let Some(page) = self.retained.pop()
             {
@@ -188,7 +198,7 @@ impl Index {
                 }
             }
             self.add_runs(&block, woken);
-            self.retained.push(block, self.bytes_max);
+            self.retained.push(block, bytes_max);
         }
     }
 

@@ -341,6 +341,9 @@ pub struct PeerStatus {
     /// Whether the peer is connected to every voter.
     #[serde(default)]
     pub fully_connected: bool,
+    /// Whether the peer is willing and able to lead.
+    #[serde(default)]
+    pub eligible: bool,
 }
 
 impl PeerStatus {

@@ -9,6 +9,7 @@
 //! entries (its window) to the log again, and an overloaded cluster can elect many leaders during
 //! one checkpoint.
 
+use crate::budgets::Claim;
 use quorate_consensus::{Nanos, Slot};
 use quorate_pmem_log::{Log, checkpoint_disk_bytes_max};
 
@@ -46,6 +47,8 @@ pub(crate) struct Space {
     /// After a failed checkpoint, how large the log after the newest checkpoint may grow while
     /// using the reserve. `Some(None)` until the next measurement.
     ration: Option<Option<u64>>,
+    /// On a host, the other shards' reserves don't count as free.
+    pub(super) claim: Option<Claim>,
 }
 
 /// What a replica has on its disk, in bytes.
@@ -115,6 +118,13 @@ impl Space {
             newest: newest_bytes,
             log_after_newest: log.bytes_between(newest, Slot(u64::MAX)),
         });
+        self.exclude_other_shards();
+    }
+
+    fn exclude_other_shards(&mut self) {
+        if let Some((usage, claim)) = self.usage.as_mut().zip(self.claim.as_mut()) {
+            usage.free = usage.free.saturating_sub(claim.reserve(usage.reserved()));
+        }
     }
 
     /// Whether space is so low that the replica should keep neither an older checkpoint nor a log
@@ -194,7 +204,16 @@ mod tests {
             newest: 20 * MIB,
             log_after_newest: 10 * MIB,
         };
-        Space { usage: Some(usage), measured_at: None, log_bytes: 12 * MIB, ration: None }
+        Space { usage: Some(usage), log_bytes: 12 * MIB, ..Space::default() }
+    }
+
+    #[test]
+    fn shards_keep_each_others_reserves() {
+        let budgets = crate::Budgets::new(0);
+        let mut shards =
+            [(); 2].map(|()| Space { claim: Some(Claim::new(&budgets)), ..space(140) });
+        shards.iter_mut().for_each(Space::exclude_other_shards);
+        assert!(!shards[0].is_low() && shards[1].is_low());
     }
 
     // Rule K15.

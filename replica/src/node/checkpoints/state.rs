@@ -252,6 +252,12 @@ impl Checkpoints {
         self.storage.as_ref()?.snapshot_slot()
     }
 
+    /// Shares the disk and the bandwidth with the other replicas of a host.
+    pub(crate) fn share(&mut self, budgets: &std::sync::Arc<crate::Budgets>) {
+        self.space.claim = Some(crate::budgets::Claim::new(budgets));
+        self.worker.share(budgets);
+    }
+
     /// Gives the worker a thread while it has work.
     pub(crate) fn drive(&self, bytes_per_second: u64) {
         // The limit exists to protect a disk. In memory it would only keep a peer from catching up.

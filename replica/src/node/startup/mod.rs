@@ -85,7 +85,7 @@ impl Parts {
         let ownership = Ownership::open(&mut log, &mut recovered, &options, &*machine)?;
         capabilities.compare_by_default(ownership.kind());
         let supported = capabilities.has_checkpoints;
-        let checkpoints =
+        let mut checkpoints =
             open_checkpoints(&options, &log, &recovered, &links, machine.as_mut(), supported)?;
 
         let metrics = Metrics::new();
@@ -94,6 +94,10 @@ impl Parts {
         let event_bytes =
             if machine.as_durable().is_some() { DURABLE_EVENT_BYTES } else { EVENT_BYTES };
         let events = EventStore::new(options.event_bytes_max.unwrap_or(event_bytes));
+        if let Some(budgets) = &options.internal.budgets {
+            checkpoints.share(budgets);
+            events.share(budgets);
+        }
         let directory = log.directory();
         let shared = Shared::new(waker, pool, status, application, directory, events, &options);
         let mut application = Application::new(machine, capabilities, &options.internal.buggify);

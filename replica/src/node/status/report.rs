@@ -378,6 +378,7 @@ impl Node {
             log_failed,
             healthy: is_healthy && votes && !log_failed,
             fully_connected: fully_connected && contact.is_some(),
+            eligible: votes && !row.flags.has(RowFlags::NOT_ELIGIBLE),
         }
     }
 }

@@ -126,7 +126,11 @@ impl Parts {
             let is_voter = |node: &mut NodeId| members.voters.iter().any(|it| it.node == *node);
             seen.extend(missing.extract_if(.., is_voter));
             let voters = members.voters.len();
-            (!missing.is_empty()).then_some(Problem::RecoveryUnfinished { voters, missing })
+            // Other hosts may take the place of a shard's lost ones, and nobody edits its list.
+            let own = &self.env.options.internal;
+            let is_complete =
+                missing.is_empty() || own.shard.is_some() && voters >= own.contacts.len();
+            (!is_complete).then_some(Problem::RecoveryUnfinished { voters, missing })
         });
         self.env.shared.report_problems("quorate.recovery", Vec::from_iter(problem));
     }
