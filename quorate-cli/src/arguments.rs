@@ -3,6 +3,7 @@
 use crate::config::{TransportKind, choices};
 use crate::duration::parse_timeout;
 use crate::setup::{CA_DAYS, Host, Name, Service};
+use crate::shards::{BalanceArgs, DrainArgs, ShardCommand, ShardOption, ShardSet};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use std::path::PathBuf;
@@ -34,7 +35,7 @@ pub enum LogFormat {
 }
 
 /// The subcommands that work the same for every application.
-#[derive(Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub enum Command {
     /// Generate the configuration and credentials for a secure cluster.
     ///
@@ -72,6 +73,20 @@ pub enum Command {
     /// Show or end the named sessions of a running cluster.
     #[command(subcommand)]
     Sessions(SessionsCommand),
+    /// List, create, move, restore or delete the shards of a sharded service.
+    #[command(subcommand)]
+    Shard(ShardCommand),
+    /// Move all shards off some hosts, to the hosts that have the fewest.
+    ///
+    /// Each new replica catches up before it replaces an old one, so no shard loses its quorum. The
+    /// hosts may be down. It is safe to run the command again. Exits with code 0 once they are
+    /// empty, and with 1 if a move has failed.
+    Drain(DrainArgs),
+    /// Move shards until the hosts have about equally many.
+    ///
+    /// This also finishes interrupted moves, and replaces the replicas that a host has lost with
+    /// its disk. It is safe to run the command again. Exits with code 1 if a move has failed.
+    Balance(BalanceArgs),
     /// Take a checkpoint now, and wait until it is durable.
     Checkpoint(CheckpointArgs),
     /// Repair a replica whose state has diverged from the majority, by copying a peer's state.
@@ -134,7 +149,7 @@ pub enum Command {
 }
 
 /// `quorate setup`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct SetupArgs {
     /// Hosts to add, as names or IPv4 or IPv6 addresses. By default a replica uses port 6379 for
     /// clients, 7101 for peers and 9101 for metrics. If you give a different PORT, it uses PORT for
@@ -168,7 +183,7 @@ pub struct SetupArgs {
 }
 
 /// `quorate config`
-#[derive(Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub enum ConfigCommand {
     /// Validate a configuration file without starting a replica.
     ///
@@ -189,7 +204,7 @@ pub enum ConfigCommand {
 }
 
 /// Options that select the cluster to connect to.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct ClusterAddressArgs {
     /// Addresses of replicas, comma separated: admin addresses if there is an admin secret,
     /// otherwise the server's client addresses.
@@ -208,13 +223,16 @@ pub struct ClusterAddressArgs {
     /// file].
     #[arg(long, value_name = "FILE", env = ADMIN_SECRET_VARIABLE)]
     pub admin_secret_file: Option<PathBuf>,
+    /// The shards.
+    #[command(flatten)]
+    pub shard: ShardOption,
 }
 
 /// The environment variable that stands in for `--admin-secret-file`.
 pub const ADMIN_SECRET_VARIABLE: &str = "QUORATE_ADMIN_SECRET_FILE";
 
 /// Options that supply the credentials for a command that is given its addresses.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct CredentialArgs {
     /// Use the credentials in this configuration file [default: `QUORATE_CONFIG` if set, otherwise
     /// /etc/quorate/replica.toml, but only if that file lists the address].
@@ -224,6 +242,9 @@ pub struct CredentialArgs {
     /// file].
     #[arg(long, value_name = "FILE", env = ADMIN_SECRET_VARIABLE)]
     pub admin_secret_file: Option<PathBuf>,
+    /// The shards.
+    #[command(flatten)]
+    pub shard: ShardOption,
 }
 
 impl ClusterAddressArgs {
@@ -235,7 +256,7 @@ impl ClusterAddressArgs {
 }
 
 /// `quorate init`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct InitArgs {
     /// Give up after this long. It is safe to run the command again.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_timeout)]
@@ -246,7 +267,7 @@ pub struct InitArgs {
 }
 
 /// `quorate status`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct StatusArgs {
     /// Shorthand for --addr.
     #[arg(value_name = "HOST:PORT", value_delimiter = ',',
@@ -279,7 +300,7 @@ pub enum Requirement {
 }
 
 /// `quorate top`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct TopArgs {
     /// Shorthand for --addr.
     #[arg(value_name = "HOST:PORT", value_delimiter = ',',
@@ -291,7 +312,7 @@ pub struct TopArgs {
 }
 
 /// `quorate transfer`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct TransferArgs {
     /// ID of the new leader [default: the most suitable follower].
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
@@ -305,7 +326,7 @@ pub struct TransferArgs {
 }
 
 /// `quorate activate`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct ActivateArgs {
     /// The application version to activate, as `quorate status` shows it.
     #[arg(id = "application_version", value_name = "VERSION",
@@ -317,7 +338,7 @@ pub struct ActivateArgs {
 }
 
 /// `quorate sessions`
-#[derive(Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub enum SessionsCommand {
     /// List the open sessions, ordered by name.
     List {
@@ -342,7 +363,7 @@ pub enum SessionsCommand {
 }
 
 /// `quorate rebuild`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct RebuildArgs {
     /// Admin address of the replica, or the server's client address.
     #[arg(value_name = "HOST:PORT")]
@@ -356,7 +377,7 @@ pub struct RebuildArgs {
 }
 
 /// `quorate checkpoint`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct CheckpointArgs {
     /// Admin addresses of the replicas that should take a checkpoint, or the server's client
     /// addresses, comma separated.
@@ -374,14 +395,15 @@ pub struct CheckpointArgs {
 ///
 /// The backup contains every write that was acknowledged before the command started. The
 /// cluster keeps serving requests during the backup.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(allow_missing_positional = true)]
 pub struct BackupArgs {
     /// Shorthand for --addr. If a replica fails, the next one is tried.
     #[arg(value_name = "HOST:PORT", conflicts_with_all = ["addr", "config", "dir"])]
     pub replicas: Option<String>,
     /// File to write, or `-` for standard output. An existing file is replaced only if it is an
-    /// older backup of the same cluster, and only once the new backup is complete.
+    /// older backup of the same cluster, and only once the new backup is complete. For several
+    /// shards, this is a directory, which gets a file `shard-ID.backup` for each.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// The cluster.
@@ -393,7 +415,7 @@ pub struct BackupArgs {
 ///
 /// Empty every replica's data directory, and run this for one replica, or for all of them. Then
 /// start all replicas and run `quorate init`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct RestoreArgs {
     /// Backup to restore, or `-` for standard input.
     #[arg(value_name = "FILE")]
@@ -402,10 +424,13 @@ pub struct RestoreArgs {
     /// several replicas run on this host [default: `QUORATE_CONFIG`].
     #[arg(long, value_name = "CONFIG")]
     pub config: Vec<PathBuf>,
+    /// Restore these shards onto running hosts, as `quorate shard restore` does.
+    #[arg(long, value_name = "IDS|all")]
+    pub shard: Option<ShardSet>,
 }
 
 /// `quorate member`
-#[derive(Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub enum MemberCommand {
     /// List the members.
     ///
@@ -493,7 +518,7 @@ pub enum MemberCommand {
 }
 
 /// Options of all `quorate member` subcommands.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct MemberArgs {
     /// The cluster.
     #[command(flatten)]
@@ -530,7 +555,7 @@ pub struct DoctorArgs {
 }
 
 /// `quorate log`
-#[derive(Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub enum LogCommand {
     /// List the log records with their timestamps and command names, and show how far back the log
     /// goes.
@@ -551,7 +576,7 @@ pub enum LogCommand {
 }
 
 /// `quorate log skip`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct SkipArgs {
     /// Data directory of a replica.
     #[arg(value_name = "DIR")]
@@ -565,7 +590,7 @@ pub struct SkipArgs {
 }
 
 /// A replica's data directory.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct LogArgs {
     /// Data directory of a replica.
     #[arg(value_name = "DIR")]
@@ -573,7 +598,7 @@ pub struct LogArgs {
 }
 
 /// `quorate log inspect`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct InspectArgs {
     /// Data directory of a replica.
     #[arg(value_name = "DIR")]
@@ -585,7 +610,7 @@ pub struct InspectArgs {
 }
 
 /// `quorate recover`
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct RecoverArgs {
     /// Configuration file of the surviving replica. The replica must be stopped.
     #[arg(long, value_name = "FILE")]
@@ -602,4 +627,7 @@ pub struct RecoverArgs {
     /// Proceed despite possible data loss. Pass the cluster ID printed by the dry run.
     #[arg(long, value_name = "CLUSTER")]
     pub accept_loss: Option<String>,
+    /// Recover this shard of a host. --merge then takes the subdirectories `shard-ID`.
+    #[arg(long, value_name = "ID")]
+    pub shard: Option<u16>,
 }

@@ -7,6 +7,7 @@ use crate::output::quantity;
 use crate::point_in_time::format_time;
 use crate::progress::{Progress, format_size};
 use crate::server::Server;
+use crate::shards;
 use anyhow::{Context, Result, bail};
 use quorate::Bytes;
 use quorate::admin::{BackupPart, Request};
@@ -58,6 +59,23 @@ impl Format for Verbatim {
 /// If no replica delivers a backup or the file cannot be written. In that case no file is created,
 /// and an existing one is left unchanged.
 pub fn run(args: &BackupArgs, server: &dyn Server, format: &impl Format) -> Result<ExitCode> {
+    let Some(set) = &args.cluster.shard.shard else { return run_once(args, server, format) };
+    if !set.is_one() && args.file == Path::new("-") {
+        bail!("the backups of several shards need a directory, not standard output");
+    }
+    shards::for_each(&select(args, server)?, set, false, |placement| {
+        let mut args = args.clone();
+        if !set.is_one() {
+            let created = std::fs::create_dir_all(&args.file);
+            created.with_context(|| format!("cannot create {}", args.file.display()))?;
+        }
+        args.file = shards::backup_file(&args.file, placement.id);
+        args.cluster.shard.placement = Some(placement);
+        run_once(&args, server, format)
+    })
+}
+
+fn run_once(args: &BackupArgs, server: &dyn Server, format: &impl Format) -> Result<ExitCode> {
     let started = Instant::now();
     let cluster = cluster(args, server)?;
     let destination = Destination::of(&args.file)
@@ -106,8 +124,7 @@ impl std::fmt::Display for Summary {
     }
 }
 
-/// The replicas to try, in order.
-fn cluster(args: &BackupArgs, server: &dyn Server) -> Result<Cluster> {
+fn select(args: &BackupArgs, server: &dyn Server) -> Result<Cluster> {
     // Without this check, `quorate backup HOST:PORT` would back up the default cluster into a file
     // called `HOST:PORT`.
     let name = args.file.to_string_lossy();
@@ -124,7 +141,12 @@ fn cluster(args: &BackupArgs, server: &dyn Server) -> Result<Cluster> {
     }
 
     let positional = args.replicas.iter().flat_map(|list| list.split(',')).map(String::from);
-    let mut cluster = Cluster::select(&args.cluster, &positional.collect::<Vec<_>>(), server)?;
+    Cluster::select(&args.cluster, &positional.collect::<Vec<_>>(), server)
+}
+
+/// The replicas to try, in order.
+fn cluster(args: &BackupArgs, server: &dyn Server) -> Result<Cluster> {
+    let mut cluster = select(args, server)?;
     if cluster.addresses.len() > 1 {
         // Prefer a healthy follower, since a checkpoint competes with the log for the disk.
         let mut polls = cluster.poll();

@@ -8,6 +8,7 @@
 //! | [`config`] | reads and checks configuration files |
 //! | [`setup`] | `quorate setup`: generates configuration files and credentials |
 //! | [`admin`], [`backup`] | commands that administer a running cluster |
+//! | [`shards`] | `--shard`, and the commands for hosts of shards |
 //! | [`offline`] | commands that work on a data directory, or restore one |
 //! | [`hint`] | hints on how to fix errors |
 //! | [`doctor`] | `quorate doctor`: checks what this host supports |
@@ -35,5 +36,6 @@ pub mod program;
 pub mod progress;
 pub mod server;
 pub mod setup;
+pub mod shards;
 pub mod shell;
 pub mod versioned;

@@ -32,6 +32,9 @@ fn main() -> ExitCode {
     program::main(&cli, general, || match &cli.command {
         AnyCommand::General(it) => program::dispatch(it, &NoServer, Cli::<AnyCommand>::command),
         AnyCommand::Backup(args) => backup::run(args, &NoServer, &Verbatim),
+        AnyCommand::Restore(RestoreArgs { file, config, shard: Some(shards) }) => {
+            quorate_cli::shards::restore(shards, file, config, &NoServer)
+        }
         AnyCommand::Restore(args) => {
             let files = location::restore_targets(&args.config)?;
             restore::run(Input::open(&args.file, 0)?, &files, &NoServer)

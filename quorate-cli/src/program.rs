@@ -7,7 +7,7 @@ use crate::arguments::{Cli, Command, ConfigCommand};
 use crate::config::{self, location};
 use crate::offline::{log_command, recover};
 use crate::server::Server;
-use crate::{bench, command_docs, doctor, hint, logging, setup};
+use crate::{bench, command_docs, doctor, hint, logging, setup, shards};
 use anyhow::Result;
 use clap::Subcommand;
 use rustix::fs::Mode;
@@ -37,7 +37,7 @@ pub fn main<C: Subcommand>(
 }
 
 /// Formats an error and its causes, skipping any cause that an outer message already quotes.
-fn chain(error: &anyhow::Error) -> String {
+pub(crate) fn chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
         if !text.contains(&cause) {
@@ -58,6 +58,10 @@ pub fn dispatch(
     server: &dyn Server,
     grammar: fn() -> clap::Command,
 ) -> Result<ExitCode> {
+    shards::dispatch(command, server, |command| run(command, server, grammar))
+}
+
+fn run(command: &Command, server: &dyn Server, grammar: fn() -> clap::Command) -> Result<ExitCode> {
     match command {
         Command::Setup(args) => setup::run(args),
         Command::Config(ConfigCommand::Check { file, config }) => {
@@ -69,6 +73,9 @@ pub fn dispatch(
         Command::Top(args) => top::run(args, server),
         Command::Member(command) => members::run(command, server),
         Command::Sessions(command) => sessions::run(command, server),
+        Command::Shard(command) => shards::run(command, server),
+        Command::Drain(args) => shards::drain(args, server),
+        Command::Balance(args) => shards::balance(args, server),
         Command::Checkpoint(args) => checkpoint::run(args, server),
         Command::Log(command) => log_command::run(command, server),
         Command::Rebuild(args) => rebuild::run(args, server),

@@ -152,6 +152,10 @@ pub struct RestoreArgs {
     /// several replicas run on this host [default: `QUORATE_CONFIG`].
     #[arg(long, value_name = "CONFIG")]
     pub config: Vec<PathBuf>,
+    /// Restore these shards of your own service onto its running hosts, as `quorate shard restore`
+    /// does.
+    #[arg(long, value_name = "IDS|all", conflicts_with_all = ["dir", "skip_unsupported"])]
+    pub shard: Option<quorate_cli::shards::ShardSet>,
     /// When importing an RDB file, skip records that Quorate does not support, such as functions
     /// and module data, or the incremental files of an append-only directory. Without this option,
     /// the command lists what it would skip and imports nothing.

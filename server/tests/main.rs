@@ -38,6 +38,7 @@ mod process_sentinel;
 mod process_service;
 mod process_setup;
 mod process_setup_service;
+mod process_shards;
 mod process_space;
 mod process_status;
 mod process_status_page;

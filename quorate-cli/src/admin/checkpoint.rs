@@ -17,7 +17,7 @@ use std::time::Duration;
 pub fn run(args: &CheckpointArgs, server: &dyn Server) -> Result<ExitCode> {
     let cluster = Cluster::with_credentials(&args.addr, &args.credentials, server)?;
     let checkpoints = take(&cluster, args.timeout)?;
-    for (address, taken) in args.addr.iter().zip(checkpoints) {
+    for (address, taken) in cluster.addresses.iter().zip(checkpoints) {
         println!("{address}: slot {}, {} bytes", taken.slot, taken.bytes);
     }
     Ok(ExitCode::SUCCESS)

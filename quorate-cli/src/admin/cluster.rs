@@ -6,7 +6,9 @@ use crate::arguments::{ClusterAddressArgs, CredentialArgs};
 use crate::config::ReplicaFile;
 use crate::config::location::{self, PACKAGED_CONFIG};
 use crate::server::Server;
+use crate::shards::Placement;
 use anyhow::{Context, Result, bail, ensure};
+use quorate::Secret;
 use quorate::config::read_secret;
 use quorate::status::Status;
 use std::io;
@@ -36,10 +38,14 @@ impl Cluster {
         positional: &[String],
         server: &dyn Server,
     ) -> Result<Self> {
+        if let Some(placement) = &args.shard.placement {
+            return Ok(Self::of_shard(placement));
+        }
         let secret_file = args.admin_secret_file.clone();
         let addresses = if positional.is_empty() { &args.addr } else { positional };
         if !addresses.is_empty() {
-            let credentials = CredentialArgs { config: None, admin_secret_file: secret_file };
+            let credentials =
+                CredentialArgs { admin_secret_file: secret_file, ..CredentialArgs::default() };
             return Self::with_credentials(addresses, &credentials, server);
         }
         // We read the variable ourselves, because clap would treat it like `--config` and report a
@@ -104,6 +110,9 @@ impl Cluster {
         credentials: &CredentialArgs,
         server: &dyn Server,
     ) -> Result<Self> {
+        if let Some(placement) = &credentials.shard.placement {
+            return Ok(Self::of_shard(placement));
+        }
         let path = credentials.config.clone().unwrap_or_else(location::default_file);
         // A pipe can only be read once.
         if path.is_file()
@@ -137,7 +146,25 @@ impl Cluster {
     }
 
     fn new(addresses: Vec<String>, carrier: Carrier) -> Self {
-        Self { addresses, access: Arc::new(Access { carrier, is_verbatim: false }) }
+        Self { addresses, access: Arc::new(Access { carrier, ..Access::default() }) }
+    }
+
+    /// The replicas of one shard.
+    pub(crate) fn of_shard(Placement { id, addresses, secret }: &Placement) -> Self {
+        let carrier = Carrier::AdminPort(secret.clone());
+        let access = Access { carrier, is_verbatim: false, shard: Some(*id) };
+        Self { addresses: addresses.clone(), access: Arc::new(access) }
+    }
+
+    /// The secret of the admin ports, which is the only way to reach hosts of shards.
+    pub(crate) fn admin_secret(&self) -> Result<&Secret> {
+        match &self.access.carrier {
+            Carrier::AdminPort(secret) => Ok(secret),
+            Carrier::ClientPort(_) => bail!(
+                "only your own service can have shards: pass one of its hosts' configuration files \
+                 with --config, or its admin secret with --admin-secret-file"
+            ),
+        }
     }
 
     /// Fetches the status at all addresses concurrently.

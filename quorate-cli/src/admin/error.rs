@@ -26,6 +26,12 @@ pub enum AdminError {
     /// The replica has answered the request with this error.
     #[error(transparent)]
     Failed(quorate::admin::Error),
+    /// A host of shards has answered a request that was meant for one replica.
+    #[error(
+        "this is a host of shards: choose some with `--shard ID` or `--shard all`, or see `quorate \
+         shard --help`"
+    )]
+    Sharded,
     /// Another kind of server has answered.
     #[error("{0}")]
     NotAReplica(String),

@@ -299,7 +299,7 @@ impl Client {
                 return Ok(leader);
             }
             for admin::Poll { address, status, .. } in &polls {
-                if let Err(error @ AdminError::Denied(_)) = status {
+                if let Err(error @ (AdminError::Denied(_) | AdminError::Sharded)) = status {
                     bail!("{address}: {error}");
                 }
             }

@@ -18,6 +18,7 @@ pub mod status;
 pub mod top;
 pub mod transfer;
 
+pub(crate) use access::port::runtime;
 pub use access::{Access, BackupParts, ClientPort, TIMEOUT, dial};
 pub use cluster::Cluster;
 pub use error::AdminError;
@@ -83,6 +84,11 @@ pub fn rejection(polls: &[Poll]) -> Option<String> {
     let errors = polls.iter().filter_map(|poll| Some((&poll.address, poll.status.as_ref().err()?)));
     let mut rejections = errors.filter(|(_, error)| error.is_rejection());
     rejections.next().map(|(address, error)| format!("{address}: {error}"))
+}
+
+/// Whether the addresses belong to hosts of shards.
+fn are_hosts(polls: &[Poll]) -> bool {
+    polls.iter().any(|poll| matches!(poll.status, Err(AdminError::Sharded)))
 }
 
 /// Fails if the only replicas that answered belong to another local cluster. Waiting would not

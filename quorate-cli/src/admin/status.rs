@@ -32,6 +32,9 @@ pub fn run(args: &StatusArgs, server: &dyn Server) -> Result<ExitCode> {
     let mut cluster = Cluster::select(&args.cluster, &args.replicas, server)?;
     Arc::get_mut(&mut cluster.access).expect("no poll has begun").is_verbatim = args.json;
     let mut polls = cluster.poll_members();
+    if admin::are_hosts(&polls) {
+        return crate::shards::status::run(&cluster, args);
+    }
     // Without a login we know nothing about the cluster, so don't report an outage.
     let mut errors = polls.iter().filter_map(|poll| poll.status.as_ref().err());
     if let Some(error) = errors.find(|error| matches!(error, AdminError::Credentials(_))) {

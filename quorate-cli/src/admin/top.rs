@@ -1,6 +1,6 @@
 //! `quorate top`: a live view of a cluster, based on the same data as `quorate status --json`.
 
-pub(super) mod view;
+pub(crate) mod view;
 
 use crate::admin::{self, Cluster, Poll};
 use crate::arguments::TopArgs;
@@ -42,19 +42,28 @@ pub fn run(args: &TopArgs, server: &dyn Server) -> Result<ExitCode> {
     // As PID 1 in a container, we would ignore signals that have no handler.
     ctrlc::set_handler(|| std::process::exit(0))?;
 
+    if admin::are_hosts(&cluster.poll()) {
+        return show(crate::shards::status::watch(&cluster)?);
+    }
     let initial = cluster.addresses.clone();
     let mut view = View::default();
-    loop {
-        let at = Instant::now();
-        let polls = cluster.poll_members();
+    show(|columns, rows| {
+        let (at, polls) = (Instant::now(), cluster.poll_members());
         cluster.addresses = next_addresses(&initial, &polls);
         view.update(Sample { at, polls });
+        view.screen(columns, rows)
+    })
+}
 
+/// Keeps showing what `screen` returns for the terminal's columns and rows.
+fn show(mut screen: impl FnMut(usize, usize) -> String) -> Result<ExitCode> {
+    loop {
+        let at = Instant::now();
         let mut terminal = io::stdout();
         let size = tcgetwinsize(&terminal)?;
         // A terminal whose size was never set reports 0.
         let or_unlimited = |count: u16| usize::from(if count == 0 { u16::MAX } else { count });
-        let screen = view.screen(or_unlimited(size.ws_col), or_unlimited(size.ws_row));
+        let screen = screen(or_unlimited(size.ws_col), or_unlimited(size.ws_row));
         terminal.write_all(format!("{CLEAR}{screen}").as_bytes())?;
         thread::sleep(POLL_INTERVAL.saturating_sub(at.elapsed()));
     }

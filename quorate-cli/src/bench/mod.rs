@@ -33,7 +33,7 @@ const SIZES: [(&str, usize, usize); 3] =
     [("64 B", 64, 1024), ("4 KiB", 4096, 256), ("1 MiB", 1 << 20, 8)];
 
 /// Arguments of `quorate bench`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct BenchArgs {
     /// Two or three hosts, given as the addresses of their RDMA interfaces. If SSH needs a
     /// different name, write `root@node1=10.0.0.1`. Measuring failover needs three hosts.

@@ -7,6 +7,7 @@ use crate::config::ReplicaFile;
 use crate::hint::Hint;
 use crate::output::escape;
 use crate::server::Server;
+use crate::shards::Placement;
 use crate::shell::quoted;
 use anyhow::{Result, anyhow, bail};
 use quorate::NodeId;
@@ -24,7 +25,8 @@ use std::process::ExitCode;
 /// When the directories do not match, no recovery is necessary, or a replica of the cluster is
 /// still running.
 pub fn run(args: &RecoverArgs, server: &dyn Server) -> Result<ExitCode> {
-    let config = ReplicaFile::read(&args.config, server)?;
+    let mut config = ReplicaFile::read(&args.config, server)?;
+    config.common.replica.directory.extend(args.shard.map(|id| format!("shard-{id}")));
     let directory = &config.replica.directory.clone();
     let plan = if args.from_non_voter { Recovery::plan_from_non_voter } else { Recovery::plan };
     let plan = match plan(directory, &args.merge) {
@@ -41,12 +43,12 @@ pub fn run(args: &RecoverArgs, server: &dyn Server) -> Result<ExitCode> {
                 "this directory was already recovered from cluster {lost:016x}, and is now the \
                  only voter of a new cluster. Nothing was changed, and running the recovery again \
                  cannot bring back any writes that it lost. {}",
-                next_steps(config.replica.node, &args.config)
+                next_steps(config.replica.node, args)
             )
         }
         plan => plan?,
     };
-    check_stopped(&args.config, config, &plan, server)?;
+    check_stopped(args, config, &plan, server)?;
 
     let cluster = format!("{:016x}", plan.cluster());
     print!("{}", text(&plan, &directory.display().to_string(), &cluster));
@@ -55,9 +57,10 @@ pub fn run(args: &RecoverArgs, server: &dyn Server) -> Result<ExitCode> {
             let others: String =
                 args.merge.iter().map(|other| format!(" --merge {}", quoted(other))).collect();
             let flag = if args.from_non_voter { " --from-non-voter" } else { "" };
+            let shard = args.shard.map_or_default(|id| format!(" --shard {id}"));
             println!(
-                "Nothing was changed. To proceed:\n  quorate recover --config {}{others}{flag} \
-                 --accept-loss {cluster}",
+                "Nothing was changed. To proceed:\n  quorate recover --config {}{shard}{others}\
+                 {flag} --accept-loss {cluster}",
                 quoted(&args.config)
             );
             return Ok(ExitCode::from(1));
@@ -82,12 +85,20 @@ pub fn run(args: &RecoverArgs, server: &dyn Server) -> Result<ExitCode> {
          {}. {}",
         done.cluster,
         done.through,
-        next_steps(node.0, &args.config)
+        next_steps(node.0, args)
     );
     Ok(ExitCode::SUCCESS)
 }
 
-fn next_steps(node: u16, config: &Path) -> String {
+fn next_steps(node: u16, RecoverArgs { config, shard, .. }: &RecoverArgs) -> String {
+    if let Some(id) = shard {
+        return format!(
+            "Next:\n  1. On every other host that has it, move the directory shard-{id} out of the \
+             data directory.\n  2. Start the hosts.\n  3. Give the shard its other replicas: \
+             quorate shard move {id} --to {node},HOST,HOST\nUntil then, host {node} has the only \
+             copy of the data."
+        );
+    }
     format!(
         "Next:\n  1. Start replica {node} with its usual configuration. It serves requests \
          immediately.\n  2. Start every other replica with an EMPTY directory, even if it \
@@ -106,7 +117,7 @@ fn recovered_from(directory: &Path) -> Option<u64> {
 /// Fails if any replica of the old cluster is still running, because it could keep serving
 /// alongside the new cluster.
 fn check_stopped(
-    path: &Path,
+    args: &RecoverArgs,
     config: ReplicaFile,
     plan: &Recovery,
     server: &dyn Server,
@@ -122,14 +133,29 @@ fn check_stopped(
         );
     }
 
-    let polls = match config.admin_addresses().is_empty() {
-        true => Vec::new(),
-        false => Cluster::from_file(path, None, server)?.poll(),
+    let polls = match (config.admin_addresses().is_empty(), args.shard) {
+        (true, _) => Vec::new(),
+        (false, None) => Cluster::from_file(&args.config, None, server)?.poll(),
+        (false, Some(id)) => {
+            let hosts = Cluster::from_file(&args.config, None, server)?;
+            let secret = hosts.admin_secret()?.clone();
+            Cluster::of_shard(&Placement { id, addresses: hosts.addresses, secret }).poll()
+        }
     };
     check_polls(&polls, plan)?;
 
     // A service may have no admin port, and the log doesn't record those of later members.
-    let has_replied = |node| polls.iter().filter_map(Poll::reachable).any(|it| it.node == node);
+    let has_replied = |node: NodeId| {
+        let admin = config.member(node.0).and_then(|it| it.admin.as_ref()).map(String::from);
+        polls.iter().any(|poll| match &poll.status {
+            Ok(status) => status.node == node,
+            // The host runs, but not this shard.
+            Err(AdminError::Failed(_)) => {
+                args.shard.is_some() && admin.as_ref() == Some(&poll.address)
+            }
+            Err(_) => false,
+        })
+    };
     let listed = config.members.iter().map(|member| (NodeId(member.node), member.peer.to_string()));
     let peers: BTreeSet<_> =
         listed.chain(logged.iter().map(|at| (at.node, at.peer.clone()))).collect();

@@ -20,6 +20,7 @@ pub(super) fn print(args: &SetupArgs, roster: &Roster, is_new: bool, has_added: 
         print_start(roster, shares_machine, &file("HOST"));
         println!("  2. Create the cluster: quorate init --config {config}");
         if roster.service.is_some() {
+            println!("     Or, for shards: quorate shard create 0-31 --config {config}");
             println!("  3. Watch it: http://{}", first.metrics_address());
             println!(
                 "     Remote clients need {CLIENT_CONFIG}, {CLIENT_SECRET} and {CA_CERTIFICATE}."

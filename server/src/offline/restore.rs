@@ -32,6 +32,9 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// If the backup is corrupt or incomplete, or a directory is not empty. In that case nothing is
 /// restored.
 pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
+    if let Some(shards) = &args.shard {
+        return quorate_cli::shards::restore(shards, &args.file, &args.config, &RedisServer);
+    }
     let mut input = Input::open(&args.file, rdb::HEADER_BYTES)?;
     if let Some(directory) = &args.dir {
         return restore_local(args, input, directory);

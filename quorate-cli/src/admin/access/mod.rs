@@ -1,6 +1,6 @@
 //! [`Access`]: how a command reaches a cluster's replicas, and with which credentials.
 
-mod port;
+pub(crate) mod port;
 
 use super::AdminError;
 use crate::output::escape;
@@ -36,6 +36,8 @@ pub struct Access {
     pub(super) carrier: Carrier,
     /// Whether a status keeps its control characters, because it is only printed as JSON.
     pub(super) is_verbatim: bool,
+    /// The shard that all requests are for, if the addresses are those of hosts.
+    pub(super) shard: Option<u16>,
 }
 
 /// The port that carries the requests.
@@ -100,6 +102,11 @@ pub trait ClientPort: std::fmt::Debug + Send + Sync {
 }
 
 impl Access {
+    fn addressed(&self, request: &Request) -> Request {
+        let in_shard = |id| Request::Shard { id, request: Box::new(request.clone()) };
+        self.shard.map_or_else(|| request.clone(), in_shard)
+    }
+
     /// Sends `request` to the replica at `address`, which works on it for up to `timeout`.
     ///
     /// # Errors
@@ -117,9 +124,14 @@ impl Access {
         };
         let patience = timeout.saturating_add(margin);
         let outcome = match &self.carrier {
-            Carrier::AdminPort(secret) => {
-                port::call(&port::runtime()?, address, secret, request, timeout, patience)?
-            }
+            Carrier::AdminPort(secret) => port::call(
+                &port::runtime()?,
+                address,
+                secret,
+                &self.addressed(request),
+                timeout,
+                patience,
+            )?,
             Carrier::ClientPort(port) => port.request(address, request, timeout, patience)?,
         };
         outcome.map_err(failed)
@@ -158,9 +170,17 @@ impl Access {
             Carrier::AdminPort(secret) => {
                 let runtime = port::runtime()?;
                 let patience = patience + HANDSHAKE_MARGIN;
-                let outcome = port::call(&runtime, address, secret, request, patience, patience)?;
+                let outcome = port::call(
+                    &runtime,
+                    address,
+                    secret,
+                    &self.addressed(request),
+                    patience,
+                    patience,
+                )?;
                 match outcome.map_err(failed)? {
                     Reply::Status(status) => json::encode_report(&status)?,
+                    Reply::Host(_) => return Err(AdminError::Sharded),
                     other => return Err(unexpected(&other)),
                 }
             }
@@ -183,7 +203,9 @@ impl Access {
         // This gives a clear error if the credentials are wrong, or if another cluster answers.
         self.required_status(address)?;
         match &self.carrier {
-            Carrier::AdminPort(secret) => port::backup(address, secret),
+            Carrier::AdminPort(secret) => {
+                port::backup(address, secret, &self.addressed(&Request::Backup))
+            }
             Carrier::ClientPort(port) => port.backup(address, BACKUP_TIMEOUT),
         }
     }

@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
-pub(super) fn runtime() -> io::Result<Runtime> {
+pub(crate) fn runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
@@ -58,9 +58,13 @@ fn call_once(
     })
 }
 
-pub(super) fn backup(address: &str, secret: &Secret) -> Result<BackupParts, AdminError> {
+pub(super) fn backup(
+    address: &str,
+    secret: &Secret,
+    request: &Request,
+) -> Result<BackupParts, AdminError> {
     let runtime = runtime()?;
-    let outcome = call(&runtime, address, secret, &Request::Backup, Duration::MAX, BACKUP_TIMEOUT)?;
+    let outcome = call(&runtime, address, secret, request, Duration::MAX, BACKUP_TIMEOUT)?;
     let mut backup = match outcome.map_err(failed)? {
         Reply::Backup(backup) => backup,
         other => return Err(unexpected(&other)),

@@ -6,6 +6,20 @@ use crate::output::or_dash;
 use bytesize::ByteSize;
 use quorate::status::{Latencies, Quantiles, Status};
 
+/// As many of `lines` as fit in the terminal.
+pub(crate) fn fit(lines: impl Iterator<Item = String>, columns: usize, rows: usize) -> String {
+    let (mut screen, mut used) = (String::new(), 0);
+    for line in lines {
+        let line = line.trim_end();
+        // The terminal wraps a long line.
+        used += line.chars().count().div_ceil(columns).max(1);
+        if used < rows {
+            screen.extend([line, "\n"]);
+        }
+    }
+    screen
+}
+
 /// The latest two samples. Rates are computed from the difference between their counters.
 #[derive(Debug, Default)]
 pub(super) struct View {
@@ -21,17 +35,7 @@ impl View {
     /// Renders as many lines as fit in the terminal. Any more would scroll the replica table off
     /// the top, and it matters more than the latencies at the bottom.
     pub(super) fn screen(&self, columns: usize, rows: usize) -> String {
-        let mut screen = String::new();
-        let mut used = 0;
-        for line in self.latest.iter().flat_map(|sample| self.lines(&sample.polls)) {
-            let line = line.trim_end();
-            // The terminal wraps a long line.
-            used += line.chars().count().div_ceil(columns).max(1);
-            if used < rows {
-                screen.extend([line, "\n"]);
-            }
-        }
-        screen
+        fit(self.latest.iter().flat_map(|sample| self.lines(&sample.polls)), columns, rows)
     }
 
     fn lines(&self, polls: &[Poll]) -> Vec<String> {
