@@ -41,9 +41,8 @@ fn host(file: &str) -> Result<()> {
 
 fn client(file: &str, verb: &str, path: &str, rest: &[String]) -> Result<()> {
     let (directory, name) = path.rsplit_once('/').context(USAGE)?;
-    let mut options = ClientOptions::from_file(file)?;
-    options.shard = Some(shard_of(directory));
-    let shard = TypedClient::<Namespace>::from(Client::with_options(options)?);
+    let hosts = Client::with_options(ClientOptions::from_file(file)?)?;
+    let shard = TypedClient::<Namespace>::from(hosts.shard(shard_of(directory)));
 
     let path = (directory.to_owned(), name.to_owned());
     match (verb, rest) {
