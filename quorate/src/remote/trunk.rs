@@ -1,8 +1,8 @@
 //! [`Trunks`], the connections that a client's shards share: one to each host.
 //!
-//! Each shard has a [`ClientState`](super::state::ClientState) of its own, which chooses its host and
-//! fails over as usual. What it takes for a connection is a [`Channel`]. The ID of each frame names
-//! its shard, so a trunk only has to sort the bytes.
+//! Each shard has a [`ClientState`](super::state::ClientState) of its own, which chooses its host
+//! and fails over as usual. What it takes for a connection is a [`Channel`]. The ID of each frame
+//! names its shard, so a trunk only has to sort the bytes.
 
 use super::connector::{Connector, Upgrade};
 use super::pipe::{Established, Medium, Pipe, Watch};
