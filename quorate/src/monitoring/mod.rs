@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 impl Builder {
-    /// Opens an HTTP port with the status page at `/`, the [metrics](Handle::metrics) at
+    /// Opens an HTTP port with the status page at `/`, the [metrics](crate::Handle::metrics) at
     /// `/metrics`, and the probes `/healthz`, `/ready` and `/ready/cluster`.
     ///
     /// The port is read-only and has no login. It shows the members' addresses and the replica's
