@@ -302,8 +302,8 @@ impl Call<'_> {
         }
     }
 
-    /// Sends a request to host `node`, which has answered. If it may pass later, the error is
-    /// [`Error::InProgress`].
+    /// Sends a request to host `node`, which must be in `survey.hosts`. Every error except a
+    /// rejection becomes [`Error::InProgress`], so that the caller retries.
     async fn send(
         &self,
         survey: &Survey,
@@ -389,7 +389,7 @@ impl Call<'_> {
         for &(node, _) in members.iter().filter(|(node, _)| survey.replica(id, *node).is_none()) {
             self.take(survey, node, Step::Open { id, members: members.clone() }).await?;
         }
-        // The grace period only serves to find a cluster that nobody has reported.
+        // The grace period detects an existing cluster. Skip it if every host has answered.
         let init = Request::Init { skip_grace: survey.silent.is_empty() };
         self.send(survey, first, self.in_shard(init), None).await?;
         Ok(Progress::Waiting("the shard has no leader yet".into()))
@@ -407,7 +407,7 @@ impl Call<'_> {
                  stop the host with the outdated one, and move its directory `shard-{id}` away"
             )));
         }
-        // A member that stays is sure to hear of the change.
+        // Prefer a voter that will remain a member, since a removed one may miss the result.
         let voters = survey.replicas(id).filter(|(_, it)| it.votes && it.leader.is_some());
         let rank = |node: &NodeId| (self.wanted.contains(node), shard.leader == Some(*node));
         let asked = voters.map(|(node, _)| node).max_by_key(rank);

@@ -1,8 +1,8 @@
 //! [`Trunks`], the connections that a client's shards share: one to each host.
 //!
 //! Each shard has a [`ClientState`](super::state::ClientState) of its own, which chooses its host
-//! and fails over as usual. What it takes for a connection is a [`Channel`]. The ID of each frame
-//! names its shard, so a trunk only has to sort the bytes.
+//! and fails over as usual. It uses a [`Channel`] as its connection. The ID of each frame names its
+//! shard, so a trunk only has to route frames to the right channel.
 
 use super::connector::{Connector, Upgrade};
 use super::pipe::{Established, Medium, Pipe, Watch};
@@ -110,8 +110,8 @@ impl Channel {
         self.trunk.lock().transport
     }
 
-    /// Takes all that has arrived. [`io::ErrorKind::Interrupted`] means that the channel goes on,
-    /// but without what was in flight.
+    /// Appends all received bytes to `into`. [`io::ErrorKind::Interrupted`] means that the trunk
+    /// has switched connections: the channel is still usable, but data in flight was lost.
     pub(super) fn read(&self, into: &mut BytesMut) -> io::Result<()> {
         let mut shared = self.trunk.lock();
         let inbox = self.inbox(&mut shared)?;
@@ -284,7 +284,7 @@ struct Line<'a> {
     pipe: Pipe,
     /// The shard and the channel of the frame that is arriving, and how much of it is missing.
     frame: (u16, Option<u64>, usize),
-    /// What it takes to move to RDMA, until a welcome has offered that or not.
+    /// What an upgrade to RDMA needs. It is taken when the first welcome arrives.
     connector: Option<(Connector, String, IpAddr)>,
     upgrade: Option<Upgrade>,
 }
@@ -305,7 +305,8 @@ async fn serve(
     loop {
         tokio::select! {
             error = poll_fn(|context| line.poll(context)) => {
-                // A full port gives its reason before it closes the connection.
+                // A host at its connection limit sends a rejection and then closes.
+                // Report that rejection instead of the I/O error.
                 let is_unheard = trunk.lock().reads == 1;
                 return Err(refusal(&welcome).filter(|_| is_unheard).unwrap_or(error));
             }

@@ -23,7 +23,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A check also waits for this many shards that look unwell, which may only be in an election.
+/// A health check also probes up to this many unhealthy shards, which may be in an election.
 const RECHECKS_MAX: usize = 4;
 
 /// A replica that a host has.
@@ -160,15 +160,16 @@ impl Shards {
             let failed = |it: Failure| Verdict { reason: it.to_string(), ..Verdict::default() };
             let (own, whole) =
                 (own.await.unwrap_or_else(failed), whole.await.unwrap_or_else(failed));
-            // While a voter is down, `whole` only judges its last moment. A brief stall at that
-            // moment must not hide the real cause behind "not ready".
+            // With a voter down, a brief stall can make `whole` report "not ready" and hide
+            // the cause. Prefer `own` if it says that the replica is only unsafe to stop.
             let has_stalled = !whole.ready && own.ready && !own.safe_to_stop;
             checked.insert(id, if has_stalled { own } else { whole });
         }
         self.examine(.., audience, checked).0
     }
 
-    /// `checked` has the verdicts that rest on a write. Also returns the shards' statuses.
+    /// Returns the host's report and the statuses of the shards in `ids`. The verdicts in
+    /// `checked` were confirmed by a write, and override those derived from a status.
     fn examine(
         &self,
         ids: impl RangeBounds<u16>,
