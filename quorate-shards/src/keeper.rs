@@ -16,7 +16,7 @@ use crate::members_file::{Members, MembersFile, failure};
 use crate::opener::Opener;
 use parking_lot::Mutex;
 use quorate::admin::Error;
-use quorate::hosting::Owner;
+use quorate::hosting::{Owner, check_deletion};
 use quorate::options::{OptionError, StorageBackend};
 use quorate::{AnyStateMachine, StartError};
 use quorate_pmem_log::LogOptions;
@@ -229,13 +229,10 @@ impl Owner for Keeper {
     fn delete(&self, id: u16, cluster: Option<u64>, removed_in: Option<u64>) -> Result<(), Error> {
         let _reservation = self.reserve(id)?;
         let host = self.opener.shards.report(id..=id);
-        let Some(replica) = host.shard(id) else { return Ok(()) };
-        let is_member = replica.members().any(|node| node == host.node);
-        if replica.cluster != cluster
-            || is_member && removed_in.is_some_and(|id| replica.configuration >= id)
-        {
-            return Err(Error::TryAgain(format!("shard {id} has changed since the request")));
+        if host.shards.is_empty() {
+            return Ok(());
         }
+        check_deletion(&host, id, cluster, removed_in)?;
 
         let (handle, start) = (self.opener.close(id, true), Instant::now());
         while handle.as_ref().is_some_and(|it| !it.is_stopped()) {

@@ -1,6 +1,7 @@
 //! Gives `quorate-shards` the access it needs to start many replicas from one [`Builder`].
 
-pub use crate::admin::host::Owner;
+pub use crate::admin::host::{Owner, Step, check_deletion};
+pub use crate::admin::placement::{Goal, Placement, Plan};
 pub use crate::builder::start::{Opened, Process, open_node};
 use crate::builder::{SHARD_SEGMENT_BYTES, set_members};
 use crate::members::Address;

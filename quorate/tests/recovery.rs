@@ -5,6 +5,7 @@ use quorate::status::Problem;
 use quorate::{BytesMut, Consistency, Context, Failure, Reason, Replica, StateMachine};
 use quorate_rig::{loopback_addresses, until};
 use std::path::PathBuf;
+use std::time::Duration;
 
 const SECRET: &str = "the secret of the replicas";
 const SUCCESSOR: u64 = 77;
@@ -47,13 +48,15 @@ impl Site {
         self.root.path().join(node.to_string())
     }
 
-    fn start(&self, node: u16) -> Replica {
+    fn builder(&self, node: u16) -> quorate::Builder {
         Replica::builder(node)
             .members(&self.addresses)
             .directory(self.directory(node))
             .secret(SECRET)
-            .start(Last::default())
-            .unwrap()
+    }
+
+    fn start(&self, node: u16) -> Replica {
+        self.builder(node).start(Last::default()).unwrap()
     }
 
     fn recover(&self, node: u16, cluster: u64) -> Replica {
@@ -120,8 +123,12 @@ fn second_recovery_acknowledges_nothing() {
     let first = site.recover(2, SUCCESSOR);
     first.handle().propose(b"first").wait().unwrap();
 
-    let second = site.recover(1, 78);
-    assert_eq!(second.handle().propose(b"second").wait(), Err(Failure::Rejected(Reason::Retired)));
+    // It looks for the first one for one election timeout, which a slow machine could miss.
+    Recovery::plan(&site.directory(1), &[]).unwrap().carry_out(78).unwrap();
+    let builder = site.builder(1).adjust(|it| it.election_timeout_min = Duration::from_secs(10));
+    let second = builder.start(Last::default()).unwrap();
+    let outcome = second.handle().with_timeout(quorate_rig::TIMEOUT).propose(b"second").wait();
+    assert_eq!(outcome, Err(Failure::Rejected(Reason::Retired)));
     assert_eq!(read(&first, Consistency::Linearizable).unwrap(), "first");
 }
 

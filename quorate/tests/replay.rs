@@ -105,6 +105,14 @@ impl Site {
         self.client.execute(&order).with_slot().wait().unwrap().1
     }
 
+    /// Only a later record shows that `slot` is committed, and not always the next one.
+    fn record_commit(&self, slot: Slot) {
+        quorate_rig::until("the log shows the commit", || {
+            self.execute(Order::Add(0));
+            PointInTime::new(self.directory.path(), Target::Slot(slot)).replay(empty).is_ok()
+        });
+    }
+
     fn checkpoint(&self) {
         self.replica.handle().checkpoint().wait().unwrap();
     }
@@ -132,8 +140,7 @@ fn each_command_of_a_slot_has_its_own_step() {
     let orders: Vec<_> = (0..200).map(|_| session.execute(&Order::Add(1)).with_slot()).collect();
     let slots: Vec<_> = orders.into_iter().map(|order| order.wait().unwrap().1).collect();
     let events = site.events(200);
-    // This records that the others were committed.
-    site.execute(Order::SetAlarm);
+    site.record_commit(slots[199]);
 
     let (mut index, mut number_max) = (0, 0);
     Replay::step_through(&site.directory, empty(), ..=slots[199], |step| {
@@ -224,7 +231,7 @@ fn trying_a_command_in_a_step_changes_nothing() {
     let site = Site::with_history();
     site.execute(Order::Add(1));
     let last = site.execute(Order::Add(2));
-    site.execute(Order::Add(3));
+    site.record_commit(last);
 
     let stepped = Replay::step_through(&site.directory, empty(), ..=last, |step| {
         let context = Context { slot: step.slot, time_ms: 0, version: 1, reply_bytes_max: 100 };

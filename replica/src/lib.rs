@@ -7,7 +7,7 @@
 //!
 //! [`Node`] contains the replica's event loop. It runs one iteration at a time (a [`Turn`]) and
 //! takes the current time as an argument, so the simulator can run the same code as production.
-//! [`Runner`] drives a `Node` on its own threads.
+//! A [`threads::Driver`] runs a `Node` on its own threads.
 //!
 //! | module | contents |
 //! | --- | --- |
@@ -115,4 +115,3 @@ pub use status::{
 };
 pub use text::{escape, is_unprintable};
 pub use threads::front_end::FrontEnd;
-pub use threads::runner::Runner;

@@ -1,12 +1,13 @@
 //! Tests that a state machine that is slow, panics or waits for its own replica does not stop the
 //! cluster.
 
+use crate::runner::Runner;
 use crate::threads::Cluster;
 use bytes::BytesMut;
 use quorate_pmem_log::StorageBackend;
 use quorate_replica::Problem;
 use quorate_replica::{
-    Consistency, Context, Failure, Handle, NodeOptions, Reason, Runner, StateMachine, Status,
+    Consistency, Context, Failure, Handle, NodeOptions, Reason, StateMachine, Status,
 };
 use quorate_rig::TIMEOUT;
 use std::sync::{Arc, Condvar, Mutex, OnceLock};

@@ -1,13 +1,14 @@
 //! Tests checkpoints over the in-memory transport: taking them, trimming the log, restoring them,
 //! and sending them to replicas that are too far behind to catch up from a log.
 
+use crate::runner::Runner;
 use crate::threads::Cluster;
 use bytes::BytesMut;
 use quorate_consensus::{NodeId, RoleName, Slot};
 use quorate_pmem_log::StorageBackend;
 use quorate_replica::{
     CheckpointView, Consistency, Context, Failure, Handle, NodeOptions, Notification, Reason,
-    Runner, StateMachine,
+    StateMachine,
 };
 use quorate_rig::{Start, until};
 use quorate_support::network::MemoryNetwork;

@@ -1,12 +1,13 @@
 //! Tests with three replicas in one process, over the in-memory transport.
 
+use crate::runner::Runner;
 use bytes::BytesMut;
 use quorate_consensus::{NodeId, RoleName, Slot};
 use quorate_pmem_log::{Boot, MappedMedium, Medium, StorageBackend, open_medium};
 use quorate_replica::Problem;
 use quorate_replica::{
     Consistency, Context, Failure, Handle, LeaderEligibility, NodeOptions, Notification, Reason,
-    Runner, StateMachine,
+    StateMachine,
 };
 use quorate_rig::{Start, until};
 use quorate_support::network::MemoryNetwork;

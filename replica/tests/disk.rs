@@ -1,8 +1,9 @@
 //! Tests with full and stalled disks.
 
+use crate::runner::Runner;
 use quorate_consensus::{Nanos, NodeId, Slot};
 use quorate_pmem_log::Medium;
-use quorate_replica::{Consistency, LeaderEligibility, Node, NodeOptions, Problem, Runner};
+use quorate_replica::{Consistency, LeaderEligibility, Node, NodeOptions, Problem};
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Start, Turns, members, until};
 use quorate_support::disk::{Disk, GROUPED};

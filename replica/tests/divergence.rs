@@ -1,8 +1,9 @@
 //! Tests that replicas detect a diverged state, and serve at most one of several.
 
+use crate::runner::Runner;
 use crate::threads::Cluster;
 use bytes::BytesMut;
-use quorate_replica::{CheckpointView, Context, Failure, Reason, Runner, StateMachine};
+use quorate_replica::{CheckpointView, Context, Failure, Reason, StateMachine};
 use quorate_rig::until;
 use std::io::{self, Read};
 use std::sync::Arc;

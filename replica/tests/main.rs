@@ -19,6 +19,7 @@ mod paused;
 mod recovery;
 mod removal;
 mod replies;
+mod runner;
 mod stuck_peer;
 mod threads;
 mod time;

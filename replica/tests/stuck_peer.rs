@@ -1,9 +1,10 @@
 //! Tests a replica that has fetched a snapshot and cannot restore it, and its effect on the others.
 
+use crate::runner::Runner;
 use crate::threads::Cluster;
 use bytes::BytesMut;
 use quorate_consensus::{NodeId, Slot};
-use quorate_replica::{CheckpointView, Consistency, Context, Problem, Runner, StateMachine};
+use quorate_replica::{CheckpointView, Consistency, Context, Problem, StateMachine};
 use quorate_rig::until;
 use std::io::{self, Read};
 use std::sync::Arc;

@@ -1,9 +1,10 @@
 //! A test cluster of three replicas on real threads. Its logs are small and survive a restart, and
 //! their size never triggers a checkpoint.
 
+use crate::runner::Runner;
 use quorate_consensus::NodeId;
 use quorate_pmem_log::{StorageBackend, open_medium};
-use quorate_replica::{Node, NodeOptions, Runner, StateMachine};
+use quorate_replica::{Node, NodeOptions, StateMachine};
 use quorate_rig::Start;
 use quorate_support::network::MemoryNetwork;
 use std::path::PathBuf;

@@ -1,11 +1,12 @@
 //! Tests replicated time on replicas with arbitrary wall clocks.
 
+use crate::runner::Runner;
 use bytes::BytesMut;
 use quorate_consensus::{Nanos, NodeId};
 use quorate_pmem_log::{LogOptions, StorageBackend, open_medium};
 use quorate_replica::{
     CheckpointView, Clock, Consistency, Context, Handle, LeaderEligibility, Node, Pending, Problem,
-    Runner, Severity, StateMachine,
+    Severity, StateMachine,
 };
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;

@@ -391,10 +391,10 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
     // The writes of this script span several slots.
     let large = "for i = 1, 40 do redis.call('set', 'b', string.rep('x', 60000)) end";
     pipeline(&address, &[&["SET", "third", "1"], &["EVAL", &format!("{large} {flush}"), "0"]]);
+    let started = now_ms();
     // Keys in two databases, for the count.
     pipeline(&address, &[&["SET", "c", "1"], &["SELECT", "5"], &["SET", "d", "1"]]);
     let file = cluster.root.path().join("backup").to_string_lossy().into_owned();
-    let started = now_ms();
     let printed = replayed(&["backup", &address, &file]);
     let date = printed.split("2 keys as of ").nth(1).expect("a count and a date");
     assert!(date > format_time(started - 100).as_str(), "{printed}");

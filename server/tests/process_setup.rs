@@ -578,10 +578,13 @@ fn failing_connections_raise_an_alert() {
         let _ = stream.read_to_end(&mut Vec::new());
     };
 
-    // Port scans and health checks don't count.
+    // Port scans and health checks don't count. `quorate status` may have left during a handshake
+    // with a slow replica, so the count need not start at 0.
+    let page = get(&http, "/metrics").1;
+    let failures = page.lines().find(|it| it.starts_with("quorate_client_handshakes_failed_total"));
     send(b"");
     send(b"GET / HTTP/1.0\r\n\r\n");
-    assert!(has_metric("quorate_client_handshakes_failed_total 0"));
+    assert!(has_metric(failures.unwrap()));
 
     wait("a lockout", PATIENCE, || {
         send(b"\x16 is how a handshake starts");

@@ -129,7 +129,9 @@ fn hosts_are_balanced_and_drained() {
     site.running.remove(&3);
     until("the status names the shards", || {
         let text = site.run("status").1;
-        text.contains("! host 1, shard") && text.contains("has no connection to replica 3")
+        let mut lines = text.lines().filter(|line| line.contains("! host 1, shard"));
+        lines.next().is_some_and(|line| line.contains("has no connection to replica 3"))
+            && lines.next().is_none()
     });
     site.fails("status", 1, "NOT safe");
     std::fs::remove_dir_all(site.home(3).join("log")).unwrap();

@@ -159,11 +159,14 @@ fn silences(survey: &Survey) -> Vec<String> {
     survey.silent.iter().map(|(address, error)| escape(&format!("{address}: {error}"))).collect()
 }
 
-/// Whether too few hosts are silent to hold a whole shard, if it is like the others.
-fn has_all_shards(survey: &Survey) -> bool {
+/// The size of the smallest shard. As many silent hosts could hide one like it.
+fn fewest_replicas(survey: &Survey) -> Option<usize> {
     let shards = survey.hosts.values().flat_map(|(_, host)| &host.shards);
-    let sizes = shards.map(|shard| shard.voters.len()).filter(|voters| *voters > 0);
-    survey.silent.len() < sizes.min().unwrap_or(1)
+    shards.map(|shard| shard.voters.len()).filter(|voters| *voters > 0).min()
+}
+
+fn has_all_shards(survey: &Survey) -> bool {
+    survey.silent.len() < fewest_replicas(survey).unwrap_or(1)
 }
 
 fn check_all_found(survey: &Survey, set: &ShardSet) -> Result<()> {

@@ -4,7 +4,7 @@
 use super::arguments::REPLICAS;
 use super::layout::{Layout, Nodes, Shard, list};
 use super::{BalanceArgs, DrainArgs, HostArgs, PlaceArgs, ShardCommand, ShardSet};
-use super::{backup_file, check_all_found, connect, silences, status, survey};
+use super::{backup_file, check_all_found, connect, fewest_replicas, silences, status, survey};
 use crate::admin::{self, Cluster};
 use crate::arguments::{ADMIN_SECRET_VARIABLE, ClusterAddressArgs};
 use crate::output::{escape, quantity};
@@ -189,10 +189,17 @@ fn create(
 ) -> Result<ExitCode> {
     let (hosts, survey) = open(&place.hosts, server)?;
     let mut layout = Layout::of(&survey, survey.hosts.keys().copied());
+    let is_complete = fewest_replicas(&survey).is_none_or(|count| survey.silent.len() < count);
     let mut jobs = Vec::new();
     for id in ids {
         // An earlier run may have chosen the hosts already.
-        let nodes = match survey.newest(id).or(survey.replicas(id).next()) {
+        let found = survey.newest(id).or(survey.replicas(id).next());
+        ensure!(
+            found.is_some() || is_complete,
+            "shard {id} may exist on the silent hosts, so nothing was changed: {}",
+            silences(&survey).join("; ")
+        );
+        let nodes = match found {
             _ if !place.on.is_empty() => nodes(&place.on),
             Some((node, shard)) if shard.voters.is_empty() => Nodes::from([node]),
             Some((_, shard)) => shard.voters.iter().copied().collect(),

@@ -208,7 +208,8 @@ impl Transport for ShardTransport {
             control_up: attachment.control.is_some(),
             data_up: attachment.data.is_some(),
             reconnects: attachment.reconnects,
-            last_error: match attachment.last_error.is_empty() {
+            // While the hosts' link is down, all shards name the same cause.
+            last_error: match attachment.last_error.is_empty() || !link.control_up {
                 true => link.last_error,
                 false => attachment.last_error.clone(),
             },

@@ -1,6 +1,7 @@
 //! One host's part in creating, moving, restoring and deleting a shard.
 
 use super::{Error, Reply};
+use crate::status::HostReport;
 use crate::{Bytes, NodeId};
 use bytes::Buf;
 use serde::{Deserialize, Serialize};
@@ -44,10 +45,29 @@ pub trait Owner: std::fmt::Debug + Send + Sync {
     /// Restores `backup` into a new replica of shard `id`, and opens that.
     fn restore(&self, id: u16, members: Members, backup: &mut dyn Read) -> Result<(), Error>;
 
-    /// Deletes the replica of shard `id`, if there is one. It must belong to `cluster`, and must
-    /// not be a member in configuration `removed_in` or a later one. A request that was delayed
-    /// therefore spares a replica that is needed again.
+    /// Deletes the replica of shard `id`, if there is one and [`check_deletion`] agrees.
     fn delete(&self, id: u16, cluster: Option<u64>, removed_in: Option<u64>) -> Result<(), Error>;
+}
+
+/// Spares a replica that is needed again by the time a delayed request arrives.
+///
+/// # Errors
+/// If `host`'s replica of shard `id` doesn't belong to `cluster`, or is a member in configuration
+/// `removed_in` or a later one.
+pub fn check_deletion(
+    host: &HostReport,
+    id: u16,
+    cluster: Option<u64>,
+    removed_in: Option<u64>,
+) -> Result<(), Error> {
+    let Some(replica) = host.shard(id) else { return Ok(()) };
+    let is_member = replica.members().any(|node| node == host.node);
+    if replica.cluster != cluster
+        || is_member && removed_in.is_some_and(|id| replica.configuration >= id)
+    {
+        return Err(Error::TryAgain(format!("shard {id} has changed since the request")));
+    }
+    Ok(())
 }
 
 /// The bytes that follow a request.

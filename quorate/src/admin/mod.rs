@@ -27,13 +27,16 @@ mod execute;
 pub(crate) mod host;
 mod hosts;
 pub mod json;
+pub(crate) mod placement;
 pub(crate) mod port;
 mod protocol;
+mod survey;
 
 pub use backup::{Backup, BackupPart};
 pub use execute::execute;
-pub use hosts::{Hosts, Survey};
+pub use hosts::Hosts;
 pub use protocol::{call, serve};
+pub use survey::Survey;
 
 use crate::NodeId;
 use crate::backup::CheckpointTaken;

@@ -67,7 +67,7 @@ pub struct Turn {
     pub next: Nanos,
 }
 
-/// A replica. [`crate::Runner`] drives it on threads of its own.
+/// A replica. A [`crate::threads::Driver`] runs it on its own threads.
 pub struct Node {
     parts: Parts,
     phase: Phase,
@@ -158,7 +158,7 @@ impl Node {
         self.parts.links.transport.as_mut()
     }
 
-    /// The checkpoint worker. Without a [`crate::Runner`], the caller must step it.
+    /// The checkpoint worker. Without a [`crate::threads::Driver`], the caller must step it.
     #[must_use]
     pub fn checkpoint_steps(&self) -> CheckpointSteps {
         self.parts.checkpoints.worker().clone()

@@ -11,7 +11,6 @@ pub(crate) mod front_end;
 mod handover;
 mod hosted;
 mod parking;
-pub(crate) mod runner;
 
 pub use driver::{Driver, Polling, Replicas};
 pub use hosted::Hosted;

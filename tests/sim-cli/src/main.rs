@@ -55,7 +55,7 @@ struct Arguments {
     /// a burst of commands
     #[arg(long, conflicts_with_all = ["disasters", "passive"])]
     overload: bool,
-    /// Run three hosts with many shards each
+    /// Run many shards on four hosts, while an operator creates, moves, deletes and restores them
     #[arg(
         long,
         conflicts_with_all = ["disasters", "passive", "overload", "focus", "steps"]

@@ -26,15 +26,14 @@ pub(crate) struct Backup {
 pub(crate) struct Backups {
     /// The newest complete backup.
     pub(crate) newest: Option<Backup>,
-    download: Option<Download>,
+    /// The replica that is being backed up, and the highest slot of a write that was acknowledged
+    /// before that began.
+    download: Option<(usize, u64, Download)>,
 }
 
 /// A backup in progress.
-struct Download {
-    node: usize,
+pub(crate) struct Download {
     handle: Handle,
-    /// The highest slot of a write that was acknowledged before it began.
-    acknowledged: u64,
     backup: Backup,
     awaited: Awaited,
 }
@@ -46,8 +45,13 @@ enum Awaited {
 }
 
 impl Download {
+    pub(crate) fn begin(handle: Handle) -> Self {
+        let backup = Backup { slot: Slot::ZERO, file: Vec::new() };
+        Self { awaited: Awaited::Barrier(handle.barrier()), handle, backup }
+    }
+
     /// Takes an answer and sends the next request. Ready after the last block.
-    fn poll(&mut self) -> Poll<Result<(), Failure>> {
+    pub(crate) fn poll(&mut self) -> Poll<Result<(), Failure>> {
         let context = &mut Context::from_waker(Waker::noop());
         let Backup { slot, file } = &mut self.backup;
         match &mut self.awaited {
@@ -72,9 +76,11 @@ impl Download {
         Poll::Pending
     }
 
-    fn is_complete(&self) -> bool {
+    /// The backup, if it is complete.
+    pub(crate) fn finish(self) -> Option<Backup> {
         let image = BlockStream::new(&self.backup.file[..]);
-        image.and_then(|mut image| io::copy(&mut image, &mut io::sink())).is_ok()
+        image.and_then(|mut image| io::copy(&mut image, &mut io::sink())).ok()?;
+        Some(self.backup)
     }
 }
 
@@ -85,38 +91,32 @@ impl World {
             return;
         }
         let mut wait = self.random.exponential(INTERVAL_NANOS);
-        if let Some(mut download) = self.backups.download.take().or_else(|| self.begin_backup()) {
+        let download = self.backups.download.take().or_else(|| self.begin_backup());
+        if let Some((node, acknowledged, mut download)) = download {
             match download.poll() {
                 Poll::Pending => {
-                    self.wake(download.node);
-                    self.backups.download = Some(download);
+                    self.wake(node);
+                    self.backups.download = Some((node, acknowledged, download));
                     wait = POLL_NANOS;
                 }
-                Poll::Ready(Ok(())) if download.is_complete() => self.finish_backup(download),
-                Poll::Ready(_) => {}
+                Poll::Ready(Ok(())) => self.finish_backup(node, acknowledged, download),
+                Poll::Ready(Err(_)) => {}
             }
         }
         self.queue.schedule(self.now + wait, WorldEvent::Backup);
     }
 
-    fn begin_backup(&mut self) -> Option<Download> {
+    fn begin_backup(&mut self) -> Option<(usize, u64, Download)> {
         let node = self.random.below(self.shape.nodes as u64) as usize;
         let replica = &self.replicas[node];
         let handle = replica.process.as_ref().filter(|_| !replica.is_copy)?.handle.clone();
         let ledger = self.ledger.lock();
         let slots = self.clients.acknowledged.iter().filter_map(|it| ledger.applied.get(it));
-
-        let barrier = handle.barrier();
-        Some(Download {
-            node,
-            handle,
-            acknowledged: slots.max().copied().unwrap_or(0),
-            backup: Backup { slot: Slot::ZERO, file: Vec::new() },
-            awaited: Awaited::Barrier(barrier),
-        })
+        Some((node, slots.max().copied().unwrap_or(0), Download::begin(handle)))
     }
 
-    fn finish_backup(&mut self, Download { node, acknowledged, backup, .. }: Download) {
+    fn finish_backup(&mut self, node: usize, acknowledged: u64, download: Download) {
+        let Some(backup) = download.finish() else { return };
         let slot = backup.slot;
         self.log(|| format!("the operator has a backup of slot {slot} from replica {}", node + 1));
         if slot.0 < acknowledged {

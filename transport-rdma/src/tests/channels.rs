@@ -404,7 +404,10 @@ fn connections_have_the_configured_service() {
     adapter.traffic_class = Some(40);
     let mut pair = Pair::of(fabric, crate::connected(&Fabric::library(), &adapter, 2).unwrap());
     pair.until_transport_is("rdma");
-    assert_eq!(fabric.services(), [Service { traffic_class: 40 }; 2]);
+    // The queue pair of an attempt that has timed out may still exist.
+    pair.until("both ends have the class", |_| {
+        fabric.services() == [Service { traffic_class: 40 }; 2]
+    });
 }
 
 #[test]

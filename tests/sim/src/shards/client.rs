@@ -4,8 +4,9 @@
 //! that each request's slot is at least as high as the slot of every request that completed before
 //! it was sent.
 
-use super::{HOSTS, World};
+use super::{HOSTS, Shard, World};
 use crate::machine::{Action, Command, Ledger, decode_answer};
+use quorate_consensus::Slot;
 use quorate_replica::{Consistency, Failure, Handle, Pending};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -54,7 +55,7 @@ impl Client {
     }
 
     /// Checks the outcomes that have arrived.
-    pub(super) fn poll(&mut self, ledger: &Ledger) -> Result<(), String> {
+    fn poll(&mut self, ledger: &Ledger) -> Result<(), String> {
         let mut context = Context::from_waker(Waker::noop());
         for mut request in std::mem::take(&mut self.in_flight) {
             match Pin::new(&mut request.pending).poll(&mut context) {
@@ -99,6 +100,13 @@ impl Client {
         Ok(())
     }
 
+    /// Turns to the shard that replaces a deleted one, and has its writes up to the slot `kept`.
+    pub(super) fn begin_again(&mut self, deleted: &Ledger, kept: Slot) -> Result<(), String> {
+        self.poll(deleted)?;
+        self.newest_slot = kept.0;
+        self.check_the_end(deleted)
+    }
+
     pub(super) fn check_the_end(&self, ledger: &Ledger) -> Result<(), String> {
         if !self.in_flight.is_empty() {
             return Err("liveness: a request has no outcome".into());
@@ -111,6 +119,14 @@ impl Client {
 }
 
 impl World {
+    /// Checks the outcomes that have arrived. A request that is sent afterwards must reflect them.
+    pub(super) fn poll_clients(&mut self) -> Result<(), String> {
+        for (shard, Shard { client, ledger, .. }) in self.shards.iter_mut().enumerate() {
+            client.poll(&ledger.lock()).map_err(|what| format!("{what} (shard {shard})"))?;
+        }
+        Ok(())
+    }
+
     /// Sends a random request, to one shard or to all.
     pub(super) fn request(&mut self) {
         let host = self.random.below(HOSTS as u64) as usize;

@@ -1,26 +1,28 @@
-//! Simulates three hosts with many shards each. The real scheduler and multiplexer sit between real
+//! Simulates four hosts with many shards. The real scheduler and multiplexer sit between real
 //! replicas and the simulated network.
 //!
-//! In the safety phase, hosts crash, pause and get partitioned, links break, shards are closed and
-//! reopened, one host loses its disks, and tasks span several turns. Each shard has its own
-//! invariant checks (`checks.rs`) and its own client (`client.rs`). Then all faults are healed.
-//! Every replica of every shard must acknowledge a write, and each shard's replicas must reach the
-//! same slot and become quiescent.
+//! In the safety phase, an operator creates, moves, deletes and restores shards (`operator.rs`),
+//! while hosts, links and disks fail (`faults.rs`) and tasks span several turns. Each shard has its
+//! own invariant checks (`checks.rs`) and its own client (`client.rs`). Then all faults are healed.
+//! Every call must succeed, every replica of every shard must acknowledge a write, and each shard's
+//! replicas must reach the same slot and become quiescent.
 //!
 //! A shard runs only when the scheduler is told to run it, so a lost wake-up stalls the run.
 //!
 //! # Why this has its own world
 //!
 //! The main simulation has one log per process and steps each replica itself, which does not fit
-//! shards. We leave disk corruption and membership changes to the main simulation, since a shard is
-//! an ordinary replica in those respects.
+//! shards.
 
 mod client;
+mod faults;
 mod host;
+mod keeper;
+mod operator;
 
 use crate::application::attempt;
+use crate::budget::node_id;
 use crate::checks::Checks;
-use crate::coverage::Scenario;
 use crate::machine::Ledger;
 use crate::network::{Net, NetEvent};
 use crate::random::{Probability, Random, Stream, mix, per_mille};
@@ -30,37 +32,18 @@ use crate::transport::SharedNet;
 use crate::world::EVENTS_MAX;
 use client::Client;
 use host::Host;
+use operator::Operator;
 use parking_lot::Mutex;
+use quorate::hosting::Goal;
 use quorate_consensus::Buggify;
 use quorate_pmem_log::StorageBackend;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-const HOSTS: usize = 3;
+const HOSTS: usize = 4;
 /// Timeout for each condition of the liveness phase. It is shorter than a quiescent replica's
 /// timer, which would otherwise hide a lost wake-up.
 const LIVENESS_NANOS: u64 = 30_000 * MS;
-
-#[derive(Clone, Copy)]
-enum HostFault {
-    Crash,
-    Pause,
-    BlockLink,
-    BreakChannel,
-    CloseShard,
-}
-
-impl HostFault {
-    const WEIGHTED: [Self; 7] = [
-        Self::Crash,
-        Self::Pause,
-        Self::BlockLink,
-        Self::BreakChannel,
-        Self::CloseShard,
-        Self::CloseShard,
-        Self::CloseShard,
-    ];
-}
 
 /// Draws the options of the replicas, the network and the disks.
 pub(crate) fn draw_shape(seed: u64) -> Shape {
@@ -102,7 +85,7 @@ pub(crate) fn run(seed: u64, shape: Shape, trace: bool) -> Outcome {
         hash: mix(net.hash ^ world.events),
         events: world.events,
         nanos: world.now,
-        commits: shards().map(|shard| shard.checks.committed).sum(),
+        commits: world.past_commits + shards().map(|shard| shard.checks.committed).sum::<u64>(),
         leaderships: shards().map(|shard| shard.checks.leaderships()).sum(),
         checked: shards().map(|shard| shard.client.checked).sum(),
         faults: world.faults,
@@ -120,18 +103,22 @@ enum Event {
     /// The sync thread and the checkpoint worker of a replica finish a step.
     Work(usize, usize),
     Request,
+    Intend,
+    Operate,
     Fault,
+    Mend(usize, usize),
     Start(usize),
     Open(usize, usize),
     Unblock(usize, usize),
 }
 
-/// What the three replicas of a shard have in common.
+/// What the replicas of a shard have in common.
 #[derive(Default)]
 struct Shard {
     checks: Checks,
     ledger: Arc<Mutex<Ledger>>,
     client: Client,
+    operator: Operator,
 }
 
 struct World {
@@ -141,9 +128,10 @@ struct World {
     faults: u64,
     net: SharedNet,
     hosts: Vec<Host>,
-    /// The only host that may lose its logs. It is never replaced, so no other host may join it in
-    /// the failed minority.
-    fragile: usize,
+    /// The slots of the shards that have been deleted.
+    past_commits: u64,
+    /// The chance that the operator's command crashes at any one step.
+    call_crash_chance: Probability,
     shards: Vec<Shard>,
     random: Random,
     buggify: Buggify,
@@ -157,7 +145,7 @@ struct World {
 impl World {
     fn new(seed: u64, shape: Shape, trace: bool) -> Self {
         let mut random = Random::split(seed, Stream::World);
-        let count = random.pick(&[2, 3, 5, 8, 20]);
+        let count = random.pick(&[2, 2, 3, 3, 3, 5, 5, 8, 8, 20]);
         let net = Net::new(HOSTS, shape.net.clone(), Random::split(seed, Stream::Network));
         Self {
             now: 0,
@@ -165,7 +153,8 @@ impl World {
             faults: 0,
             net: Arc::new(Mutex::new(net)),
             hosts: (0..HOSTS).map(|index| Host::new(index, count, &shape)).collect(),
-            fragile: random.below(HOSTS as u64) as usize,
+            past_commits: 0,
+            call_crash_chance: per_mille(random.pick(&[0, 10, 30])),
             shards: (0..count).map(|_| Shard::default()).collect(),
             buggify: Buggify::new(random.word(), shape.buggify),
             random,
@@ -180,6 +169,9 @@ impl World {
         for host in 0..HOSTS {
             self.schedule_in(10 * MS, Event::Start(host));
         }
+        (0..self.shards.len()).for_each(|shard| self.place(shard, Goal::Create(None)));
+        self.schedule_in(MS, Event::Operate);
+        self.schedule_in(300 * MS, Event::Intend);
         self.schedule_in(MS, Event::Request);
         self.schedule_in(300 * MS, Event::Fault);
         self.run_until(self.shape.safety_nanos)?;
@@ -188,8 +180,19 @@ impl World {
         self.net.lock().calm();
         self.buggify.stop();
         self.shape.slow_task_chance = Probability::NEVER;
+        (0..HOSTS).for_each(|host| self.mend(host, (host + 1) % HOSTS));
+        let is_idle = |world: &mut Self, shard: usize| world.shards[shard].operator.is_idle();
+        self.await_all("has completed its call", is_idle)?;
+        // As `quorate balance` does, to repair the failed replicas.
+        for shard in 0..self.shards.len() {
+            self.pursue(shard, Goal::Move, self.shards[shard].operator.wanted.clone());
+        }
+        self.await_all("has been repaired", is_idle)?;
         for host in 0..HOSTS {
-            self.await_all("has acknowledged a write", |world, shard| world.probe(host, shard))?;
+            self.await_all("has acknowledged a write", |world, shard| {
+                !world.shards[shard].operator.wanted.contains(&node_id(host))
+                    || world.probe(host, shard)
+            })?;
         }
         self.await_all("is quiescent at one slot", |world, shard| world.is_settled(shard))?;
         self.shards.iter().try_for_each(|shard| shard.client.check_the_end(&shard.ledger.lock()))
@@ -209,6 +212,7 @@ impl World {
             }
             due.retain(|shard| !holds(self, *shard));
             self.run_until(self.now + 20 * MS)?;
+            self.poll_clients()?;
         }
         Ok(())
     }
@@ -232,8 +236,16 @@ impl World {
         Ok(())
     }
 
+    fn is_safety_phase(&self) -> bool {
+        self.now < self.shape.safety_nanos
+    }
+
+    fn is_volatile(&self) -> bool {
+        self.shape.profile.kind == StorageBackend::Memory
+    }
+
     fn on_event(&mut self, event: Event) -> Result<(), String> {
-        let is_safety_phase = self.now < self.shape.safety_nanos;
+        let is_safety_phase = self.is_safety_phase();
         match event {
             Event::Net(event) => self.net.lock().on_event(event),
             Event::Turn(host) => self.turn(host)?,
@@ -241,7 +253,17 @@ impl World {
             Event::Start(host) => self.start(host),
             Event::Open(host, shard) => self.open(host, shard)?,
             Event::Unblock(from, to) => self.net.lock().unblock(from, to),
+            Event::Mend(host, peer) => self.mend(host, peer),
+            Event::Operate => {
+                self.operate()?;
+                self.schedule_in(MS, Event::Operate);
+            }
+            Event::Intend if is_safety_phase => {
+                self.intend();
+                self.schedule_in(200 * MS, Event::Intend);
+            }
             Event::Request if is_safety_phase => {
+                self.poll_clients()?;
                 self.request();
                 // After a long pause, the next request finds its shard quiescent.
                 let mean =
@@ -253,54 +275,9 @@ impl World {
                 let mean = self.shape.safety_nanos / (self.shape.faults as u64 + 1);
                 self.schedule_in(mean, Event::Fault);
             }
-            Event::Request | Event::Fault => {}
+            Event::Request | Event::Intend | Event::Fault => {}
         }
         Ok(())
-    }
-
-    /// Begins a fault, and schedules its end.
-    fn fault(&mut self) {
-        self.faults += 1;
-        let host = self.random.below(HOSTS as u64) as usize;
-        let peer = (host + self.random.between(1, 2) as usize) % HOSTS;
-        let duration = self.random.pick(&[MS, 30 * MS, 400 * MS]);
-        let is_volatile = self.shape.profile.kind == StorageBackend::Memory;
-        let is_bootstrapped = self.shards.iter().all(|shard| shard.checks.committed > 0);
-        let may_lose = host == self.fragile && is_bootstrapped;
-        match self.random.pick(&HostFault::WEIGHTED) {
-            // An in-memory log is lost when its replica stops.
-            HostFault::Crash | HostFault::CloseShard if is_volatile && !may_lose => {}
-            HostFault::Crash => {
-                self.log(|| format!("host {host} crashes"));
-                self.crash(host);
-                if may_lose && self.shape.loses_data {
-                    self.log(|| format!("host {host} loses its disks"));
-                    self.hosts[host].wipe(&self.shape);
-                }
-                self.schedule_in(duration, Event::Start(host));
-            }
-            HostFault::Pause => {
-                self.log(|| format!("host {host} pauses"));
-                self.hosts[host].paused_until = self.now + duration;
-            }
-            HostFault::BlockLink => {
-                self.log(|| format!("host {host} cannot reach host {peer}"));
-                let noticed_after = self.random.exponential(200 * MS);
-                self.net.lock().block(host, peer, noticed_after, Scenario::SendOnlyReplica);
-                self.schedule_in(duration, Event::Unblock(host, peer));
-            }
-            HostFault::BreakChannel => {
-                self.log(|| format!("a channel between hosts {host} and {peer} breaks"));
-                self.net.lock().fail(host, peer, self.random.below(2) as usize);
-            }
-            HostFault::CloseShard => {
-                let random_shard = self.random_shard();
-                let shard = self.hosts[host].executing_shard().unwrap_or(random_shard);
-                self.log(|| format!("host {host} closes shard {shard}"));
-                self.close(host, shard);
-                self.schedule_in(duration, Event::Open(host, shard));
-            }
-        }
     }
 
     fn random_shard(&mut self) -> usize {
