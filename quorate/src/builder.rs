@@ -535,6 +535,7 @@ impl Builder {
     /// # Errors
     /// Returns a [`StartError`] if the options are invalid, the log cannot be opened or restored,
     /// or the transport or a port cannot be set up.
+    #[cfg_attr(not(feature = "rdma"), expect(unused_mut, reason = "only for passive followers"))]
     pub fn start(mut self, machine: impl AnyStateMachine) -> Result<Replica, StartError> {
         let options = self.node_options()?;
         if let Some(node) =

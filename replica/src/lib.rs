@@ -53,7 +53,7 @@ pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
 pub use client::absences::Absences;
 pub use client::admin::{BackupError, INIT_GRACE};
 pub use client::commands::Commands;
-pub use client::completion::{Completer, Relay};
+pub use client::completion::{Completer, Relay, Ticket};
 pub use client::consistency::Consistency;
 pub use client::group::{RENEWALS_MAX, RemoteGroup};
 pub use client::handle::Handle;

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::{Condvar, Mutex};
 use quorate_consensus::batch::{put_item, take_item};
 use quorate_consensus::{Nanos, Slot};
-use quorate_replica::{Completer, Failure, Pending, Reason, Responder};
+use quorate_replica::{Completer, Failure, Pending, Reason, Responder, Ticket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -128,14 +128,14 @@ impl Batch {
     }
 
     /// Adds a request. `None` makes an empty batch a read barrier, or one that only fails.
-    #[inline]
-    pub(super) fn add(&mut self, content: Option<&[u8]>) -> Pending {
+    #[inline(always)]
+    pub(super) fn add(&mut self, content: Option<&[u8]>) -> Ticket {
         let before = self.items.len();
         if let Some(content) = content {
             put_item(&mut self.items, content);
         }
         self.quota.used.fetch_add(usage(1, self.items.len() - before), SeqCst);
-        Pending::join(&mut self.callers)
+        self.callers.add_caller()
     }
 
     /// Whether all callers have dropped their [`Pending`].

@@ -281,7 +281,7 @@ impl Client {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn request(&self, lane: Lane, content: Option<&[u8]>) -> Pending {
         let length = content.map_or(0, <[u8]>::len);
         let quota = &self.shared.quota;
@@ -293,13 +293,13 @@ impl Client {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn add(&self, lane: Lane, quota: &Arc<Quota>, content: Option<&[u8]>) -> Pending {
-        let (pending, backlog) = self.shared.queue.add(lane, self.terms, quota, content);
+        let (ticket, backlog) = self.shared.queue.add(lane, &self.terms, quota, content);
         if let Some(thread) = &self.shared.thread {
             thread.link.on_request(backlog, || quota.requests() <= 1);
         }
-        pending.with_waiter(self.waiter())
+        Pending::of_ticket(ticket, self.waiter())
     }
 
     /// Lets a caller do the work of the client's thread while it waits.

@@ -9,7 +9,7 @@ use super::feeds::FeedRequest;
 use super::named_session::NamedRequest;
 use parking_lot::{Condvar, Mutex};
 use quorate_consensus::{Nanos, Slot};
-use quorate_replica::{Consistency, Failure, Pending, Reason, Responder};
+use quorate_replica::{Consistency, Failure, Pending, Reason, Responder, Ticket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -82,34 +82,44 @@ impl Queue {
     }
 
     /// Adds a command or a query to an open batch, or starts one.
-    #[inline]
+    #[inline(always)]
     pub(super) fn add(
         &self,
         lane: Lane,
-        terms: Terms,
+        terms: &Terms,
         quota: &Arc<Quota>,
         content: Option<&[u8]>,
-    ) -> (Pending, Backlog) {
+    ) -> (Ticket, Backlog) {
         let mut inner = self.inner.lock();
-        let pending = match content.and_then(|content| inner.open_batch(lane, &terms, content)) {
-            Some(open) => open.add(content),
-            None => {
-                // A large request is copied without the lock.
-                drop(inner);
-                let mut batch = Batch::new(terms, quota, content.map_or(0, |it| it.len() + 256));
-                let pending = batch.add(content);
-                inner = self.inner.lock();
-                if inner.is_closing {
-                    drop(inner);
-                    batch.reject(Reason::Stopped);
-                    return (pending, Backlog::default());
-                }
-                inner.requests.push(Request::Batch(lane, batch));
-                pending
-            }
+        let Some(open) = content.and_then(|content| inner.open_batch(lane, terms, content)) else {
+            // A large request is copied without the lock.
+            drop(inner);
+            return self.start_batch(lane, terms, quota, content);
         };
+        let ticket = open.add(content);
         inner.backlog.requests += 1;
-        (pending, inner.backlog)
+        (ticket, inner.backlog)
+    }
+
+    #[inline(never)]
+    fn start_batch(
+        &self,
+        lane: Lane,
+        terms: &Terms,
+        quota: &Arc<Quota>,
+        content: Option<&[u8]>,
+    ) -> (Ticket, Backlog) {
+        let mut batch = Batch::new(*terms, quota, content.map_or(0, |it| it.len() + 256));
+        let ticket = batch.add(content);
+        let mut inner = self.inner.lock();
+        if inner.is_closing {
+            drop(inner);
+            batch.reject(Reason::Stopped);
+            return (ticket, Backlog::default());
+        }
+        inner.requests.push(Request::Batch(lane, batch));
+        inner.backlog.requests += 1;
+        (ticket, inner.backlog)
     }
 
     /// Queues a request, or refuses it if the client is closed.

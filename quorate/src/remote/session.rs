@@ -126,7 +126,7 @@ impl Session {
     /// Rejects the next command, and so ends the session.
     pub(crate) fn fail(&self, reason: Reason) -> Pending {
         let mut batch = Batch::new(self.client.terms, &self.shared.quota, 0);
-        let pending = batch.add(None);
+        let pending = Pending::of_ticket(batch.add(None), None);
         self.client.push(Request::Named(self.shared.key, NamedRequest::Fail(batch, reason)));
         pending
     }

@@ -99,7 +99,7 @@ pub struct Relay(Arc<Completion>);
 
 /// One caller's end of a completion.
 #[derive(Debug)]
-pub(crate) struct Ticket {
+pub struct Ticket {
     completion: Arc<Completion>,
     position: u32,
     /// [`Framing::Items`] unless the caller changes it.
@@ -123,20 +123,23 @@ impl BatchReplies {
     /// The reply for one caller. Only a batch's sole caller can have several items.
     #[inline(always)]
     fn of(&self, position: u32, framing: Framing) -> Outcome {
+        self.find(position, framing).ok_or_else(|| Failure::Unknown(Reason::Malformed))
+    }
+
+    #[inline(always)]
+    fn find(&self, position: u32, framing: Framing) -> Option<Bytes> {
         let position = position as usize;
         let start = if position == 0 { 0 } else { self.starts[position - 1] as usize };
         let end = self.starts.get(position).map_or(self.items.len(), |end| *end as usize);
         let mut items = &self.items[start..end];
         let length = match framing {
             Framing::Items => items.len(),
-            Framing::Bare => {
-                take_item(&mut items).ok_or(Failure::Unknown(Reason::Malformed))?.len()
-            }
+            Framing::Bare => take_item(&mut items)?.len(),
         };
         if self.items.len() >= Value::LARGE_BYTES && length < SHORT_REPLY_BYTES {
-            return Ok(Bytes::copy_from_slice(&self.items[end - length..end]));
+            return Some(Bytes::copy_from_slice(&self.items[end - length..end]));
         }
-        Ok(self.items.slice(end - length..end))
+        Some(self.items.slice(end - length..end))
     }
 }
 
@@ -227,7 +230,8 @@ fn wake(waker: Waker) {
 impl Completer {
     /// Adds a caller behind the others.
     #[inline]
-    pub(crate) fn add_caller(&mut self) -> Ticket {
+    #[must_use]
+    pub fn add_caller(&mut self) -> Ticket {
         let position = self.callers.end;
         self.callers.end += 1;
         let completion = Arc::clone(&self.completion);
@@ -359,6 +363,15 @@ impl Ticket {
             }
             Err(failure) => Err(failure.clone()),
         })
+    }
+
+    /// Like [`Ticket::try_redeem`], but leaves a failure, which is much larger, to that method.
+    #[inline(always)]
+    pub(crate) fn try_take_reply(&mut self) -> Option<Bytes> {
+        let replies = self.completion.outcome.get()?.as_ref().ok()?;
+        self.completion.relay();
+        (self.is_redeemed, self.slot) = (true, replies.slot);
+        replies.find(self.position, self.framing)
     }
 
     /// Resolves to this caller's replies.

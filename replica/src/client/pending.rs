@@ -1,6 +1,6 @@
 //! Replies that clients wait for.
 
-use crate::client::completion::{Completer, Framing, Ticket};
+use crate::client::completion::{Framing, Ticket};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::waiting::Waiter;
 use crate::state::guard;
@@ -73,12 +73,13 @@ impl<T> Responder<T> {
 }
 
 impl Pending {
-    /// Adds a caller with one command or query to `completer`.
+    /// The reply to one command or query of a batch.
     #[inline]
     #[must_use]
     #[doc(hidden)]
-    pub fn join(completer: &mut Completer) -> Self {
-        Self::batched(Ok(completer.add_caller())).single()
+    pub fn of_ticket(mut ticket: Ticket, waiter: Option<Waiter>) -> Self {
+        ticket.framing = Framing::Bare;
+        Self { outcome: PendingState::Batched(ticket, std::convert::identity), finish: Ok, waiter }
     }
 
     /// Also returns the slot of the outcome: the one that has applied the command, or the newest
@@ -183,7 +184,19 @@ impl<T> Pending<T> {
     }
 
     /// Busy-polls for up to `spin`, and then blocks.
+    #[inline(always)]
     fn block(&mut self, spin: Duration) -> Result<T, Failure> {
+        // All but the first caller of a batch find their replies waiting.
+        if let PendingState::Batched(ticket, convert) = &mut self.outcome
+            && guard::may_block()
+            && let Some(reply) = ticket.try_take_reply()
+        {
+            return Ok(convert(reply));
+        }
+        self.wait_for_outcome(spin)
+    }
+
+    fn wait_for_outcome(&mut self, spin: Duration) -> Result<T, Failure> {
         if !guard::may_block() {
             let is_known = matches!(self.outcome, PendingState::Known(_));
             return is_known.then(|| self.try_outcome()).flatten().unwrap_or(Err(WOULD_DEADLOCK));
@@ -215,6 +228,7 @@ impl<T> Pending<T> {
     ///
     /// # Panics
     /// Panics inside an async runtime, like all blocking calls. Await the future there instead.
+    #[inline]
     pub fn wait(mut self) -> Result<T, Failure> {
         self.block(Duration::ZERO)
     }

@@ -104,6 +104,7 @@ pub(crate) fn mark_replica_thread() {
 
 /// Whether this thread may block until a replica replies.
 #[must_use]
+#[inline]
 pub fn may_block() -> bool {
     !is_executing() && !RUNS_REPLICAS.get()
 }

@@ -12,6 +12,7 @@ use crate::medium::{Corruption, FileCorruption, Survival};
 use crate::shape::MS;
 use crate::storage_faults::Stop;
 use quorate::hosting::Goal;
+use quorate_replica::Problem;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -142,8 +143,13 @@ impl World {
         let replicas = &mut self.hosts[host].replicas;
         replicas[0].wall_off_ms = self.shape.skews_ms[host] as i64;
         replicas.iter().for_each(|replica| replica.medium.control().calm());
-        // A replica does not use its log again after an error, so the operator restarts the host.
-        if replicas.iter().any(|replica| replica.medium.control().excuses()) {
+        self.restart_failed(host);
+    }
+
+    /// A replica does not use its log again after an error, so the operator restarts its host.
+    pub(super) fn restart_failed(&mut self, host: usize) {
+        let mut nodes = (0..self.shards.len()).filter_map(|shard| self.hosts[host].node(shard));
+        if nodes.any(|node| matches!(node.status().problem, Some(Problem::LogFailed { .. }))) {
             self.crash(host, Survival::Subset, MS);
         }
     }

@@ -213,6 +213,7 @@ impl World {
             due.retain(|shard| !holds(self, *shard));
             self.run_until(self.now + 20 * MS)?;
             self.poll_clients()?;
+            (0..HOSTS).for_each(|host| self.restart_failed(host));
         }
         Ok(())
     }
