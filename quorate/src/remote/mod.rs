@@ -53,6 +53,9 @@ mod family;
 mod feeds;
 mod handshake;
 mod input;
+mod lending;
+#[cfg(test)]
+mod lending_tests;
 mod link;
 mod listener;
 mod named;
@@ -100,3 +103,6 @@ pub use session::{Opening, Session};
 pub(crate) use threads::{IdleRuntime, PortThread};
 #[cfg(feature = "rdma")]
 pub(crate) use upgrade::StreamPort;
+
+/// `lending_tests.rs` replaces these with loom's.
+use std::sync::atomic;

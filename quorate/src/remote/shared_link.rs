@@ -10,6 +10,7 @@
 //! not polled for a [`WATCH_INTERVAL`], so a request waits two intervals at most, whatever the
 //! callers do. All work happens under one lock, and so the choice affects only the speed.
 
+use super::lending::{Lending, Sender};
 use super::link::Link;
 use super::options::nanos;
 use super::pipe::{Medium, Pipe};
@@ -20,8 +21,7 @@ use quorate_replica::WaitingWork;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::Wake;
 use std::time::Instant;
 use tokio::sync::Notify;
@@ -43,6 +43,10 @@ pub(super) struct Bell(pub(super) Notify);
 
 impl Wake for Bell {
     fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
         self.0.notify_one();
     }
 }
@@ -57,35 +61,19 @@ pub(super) struct SharedLink {
     pub(super) start: Instant,
     /// The process that has the client's thread. A forked child must not use its connection.
     process: u32,
-    /// Whether reading is the callers' job. This and `is_working` only change under the lock.
-    is_lent: AtomicBool,
-    /// Whether a caller is in `work_until`. It may be blocked on the socket, and would then not
-    /// notice if another thread read its reply.
-    is_working: AtomicBool,
-    /// Whether a caller has polled since the client's thread last checked.
-    has_polled: AtomicBool,
-    /// The uncontended waits that are still required before a caller may take over.
-    backoff: AtomicU32,
-    /// The number of callers that wait for another thread to read their replies.
-    sleepers: AtomicUsize,
-    /// Whether an async caller is polling.
-    has_poller: AtomicBool,
+    lending: Lending,
     unsent_since: AtomicU64,
 }
 
 impl SharedLink {
     pub(super) fn new(link: Link) -> Self {
+        let bell = Arc::<Bell>::default();
         Self {
             link: Mutex::new(Some(link)),
-            bell: Arc::default(),
+            lending: Lending::new(Arc::clone(&bell).into(), LONE_WAITS_MIN),
+            bell,
             start: Instant::now(),
             process: std::process::id(),
-            is_lent: AtomicBool::new(false),
-            is_working: AtomicBool::new(false),
-            has_polled: AtomicBool::new(false),
-            backoff: AtomicU32::new(LONE_WAITS_MIN),
-            sleepers: AtomicUsize::new(0),
-            has_poller: AtomicBool::new(false),
             unsent_since: AtomicU64::new(NOTHING_UNSENT),
         }
     }
@@ -111,25 +99,21 @@ impl SharedLink {
     /// whether it is still lent. `is_due` says whether a [`WATCH_INTERVAL`] has passed. Only the
     /// client's thread calls this, with the lock held.
     pub(super) fn update_lending(&self, is_due: bool) -> bool {
-        let is_abandoned = is_due && !self.has_polled.swap(false, Relaxed);
-        let is_returned = self.backoff.load(SeqCst) > 0 && !self.is_working.load(SeqCst);
-        if is_abandoned || is_returned {
+        if self.lending.has_ended(is_due) {
             self.take_back();
         }
-        self.is_lent.load(SeqCst)
+        self.lending.is_lent()
     }
 
     /// The caller of this holds the lock.
     pub(super) fn take_back(&self) {
-        self.is_lent.store(false, SeqCst);
-        self.is_working.store(false, SeqCst);
+        self.lending.take_back();
         self.unsent_since.store(NOTHING_UNSENT, Relaxed);
     }
 
     /// Has the client's thread send what is queued, and serve the connection from now on.
     pub(super) fn hand_back(&self) {
-        self.backoff.store(LONE_WAITS_MIN, SeqCst);
-        self.bell.0.notify_one();
+        self.lending.hand_back();
     }
 
     /// Called after a request was queued.
@@ -137,20 +121,16 @@ impl SharedLink {
     pub(super) fn on_request(&self, backlog: Backlog, is_only_outstanding: impl FnOnce() -> bool) {
         if backlog.requests == 1 {
             self.on_first_request(backlog.previous <= 1 && is_only_outstanding());
-        } else if backlog.requests.is_multiple_of(UNSENT_MAX) && self.is_lent.load(Relaxed) {
+        } else if backlog.requests.is_multiple_of(UNSENT_MAX) && self.lending.is_lent() {
             self.send();
         }
     }
 
     fn on_first_request(&self, should_send_now: bool) {
-        if self.is_working.load(SeqCst) {
-            self.hand_back();
-        } else if should_send_now {
-            self.send();
-        } else if self.is_lent.load(SeqCst) {
-            self.unsent_since.store(self.now().0, Relaxed);
-        } else {
-            self.bell.0.notify_one();
+        match self.lending.on_first_request(should_send_now) {
+            Sender::Caller => self.send(),
+            Sender::Borrower => self.unsent_since.store(self.now().0, Relaxed),
+            Sender::Thread => {}
         }
     }
 
@@ -164,7 +144,7 @@ impl SharedLink {
             let due = link.state.poll_timeout(now);
             due.is_some_and(|due| link.alarm.is_none_or(|alarm| due < alarm))
         };
-        if link.open_pipe().is_none() || !self.is_lent.load(Relaxed) && is_alarm_late() {
+        if link.open_pipe().is_none() || !self.lending.is_lent() && is_alarm_late() {
             self.bell.0.notify_one();
         }
     }
@@ -178,30 +158,14 @@ impl SharedLink {
 
     /// Counts a wait, and locks the link if its caller may take over the connection.
     fn try_to_borrow(&self) -> Option<MutexGuard<'_, Option<Link>>> {
-        if self.sleepers.load(SeqCst) > 0 || self.has_poller.load(SeqCst) {
-            self.backoff.store(LONE_WAITS_MIN, SeqCst);
-            return None;
-        }
-        let is_backing_off = self.backoff.try_update(SeqCst, SeqCst, |it| it.checked_sub(1));
-        if is_backing_off.is_ok() || !self.is_own_process() {
+        if !self.lending.on_wait() || !self.is_own_process() {
             return None;
         }
         let guard = self.link.lock();
-        let is_free = !self.has_poller.load(SeqCst) && !self.is_working.load(SeqCst);
         // Only the client's thread reads a trunk.
         let is_own = |pipe: &&Pipe| !matches!(pipe.medium, Medium::Channel(_));
-        guard.as_ref()?.open_pipe().filter(is_own).filter(|_| is_free)?;
+        guard.as_ref()?.open_pipe().filter(is_own).filter(|_| self.lending.is_free())?;
         Some(guard)
-    }
-
-    /// The caller of this holds the lock.
-    fn lend(&self) {
-        self.has_polled.store(true, Relaxed);
-        if !self.is_lent.load(SeqCst) {
-            self.is_lent.store(true, SeqCst);
-            // The client's thread must stop watching the connection, and start watching us.
-            self.bell.0.notify_one();
-        }
     }
 
     /// Serves the connection until `is_done`. Returns `None` if it gives up.
@@ -215,7 +179,7 @@ impl SharedLink {
         self.send_on(guard.as_mut()?, now);
         while !is_done() {
             let link = guard.as_mut()?;
-            self.has_polled.store(true, Relaxed);
+            self.lending.on_poll();
             let pipe = link.pipe.as_ref().filter(|_| link.end.is_none())?;
             let has_output = pipe.has_output();
             match &pipe.medium {
@@ -234,7 +198,7 @@ impl SharedLink {
                 }
             }
 
-            let link = guard.as_mut().filter(|_| self.is_working.load(Relaxed))?;
+            let link = guard.as_mut().filter(|_| self.lending.is_working())?;
             now = self.now();
             let has_received = link.receive(now).is_some();
             if has_received {
@@ -258,17 +222,10 @@ fn wait_for(socket: &OwnedFd, has_output: bool) -> bool {
 impl WaitingWork for SharedLink {
     fn work_until(&self, is_done: &mut dyn FnMut() -> bool, pause: fn()) -> bool {
         let Some(mut guard) = self.try_to_borrow() else { return false };
-        self.is_working.store(true, SeqCst);
-        self.lend();
+        self.lending.begin_work();
         let has_finished = self.work(&mut guard, is_done, pause).is_some();
-        self.is_working.store(false, SeqCst);
         let is_connected = guard.as_ref().is_some_and(|link| link.open_pipe().is_some());
-        drop(guard);
-
-        let is_alone = self.sleepers.load(SeqCst) == 0 && self.backoff.load(SeqCst) == 0;
-        if !(has_finished && is_connected && is_alone) {
-            self.hand_back();
-        }
+        self.lending.end_work(has_finished && is_connected);
         has_finished
     }
 
@@ -276,8 +233,7 @@ impl WaitingWork for SharedLink {
         let Some(mut guard) = self.try_to_borrow() else { return false };
         let polls = guard.as_mut().is_some_and(|link| link.may_poll(self.now()));
         if polls {
-            self.has_poller.store(true, SeqCst);
-            self.lend();
+            self.lending.begin_polling();
         }
         polls
     }
@@ -292,10 +248,10 @@ impl WaitingWork for SharedLink {
             return false;
         };
         let now = self.now();
-        if !self.is_lent.load(SeqCst) || self.backoff.load(SeqCst) > 0 || !link.may_poll(now) {
+        if !self.lending.is_lent() || self.lending.is_backing_off() || !link.may_poll(now) {
             return false;
         }
-        self.has_polled.store(true, Relaxed);
+        self.lending.on_poll();
         let has_received = link.receive(now).is_some();
         if has_received {
             link.socket_spin.on_work(now);
@@ -307,17 +263,14 @@ impl WaitingWork for SharedLink {
     }
 
     fn end_polling(&self) {
-        self.has_poller.store(false, SeqCst);
+        self.lending.end_polling();
     }
 
     fn add_sleeper(&self) {
-        self.sleepers.fetch_add(1, SeqCst);
-        if self.is_lent.load(SeqCst) {
-            self.hand_back();
-        }
+        self.lending.add_sleeper();
     }
 
     fn remove_sleeper(&self) {
-        self.sleepers.fetch_sub(1, SeqCst);
+        self.lending.remove_sleeper();
     }
 }
