@@ -47,9 +47,15 @@ pub(super) fn print(args: &SetupArgs, roster: &Roster, is_new: bool, has_added: 
         if has_added {
             println!("  - Copy the files of each new replica to its host, and start it.");
             println!("  - Make the new replicas voters: quorate member ensure {config}");
+            if roster.service.is_some() {
+                println!("    Or, for shards: quorate balance --config {config}");
+            }
         }
         if !args.remove.is_empty() {
             println!("  - Remove the old ones: quorate member remove NODE --config {config}");
+            if roster.service.is_some() {
+                println!("    Or, for shards: quorate drain NODE --config {config}");
+            }
         }
         println!("  - Copy each updated file to its host. No restart is needed.");
     } else {

@@ -4,6 +4,7 @@ use super::verdict::{Scope, blocks_writes, first_obstacle};
 use super::{Problem, ServiceInfo, Status, Verdict, json};
 use quorate_consensus::{Address, Member, NodeId};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A text names at most this many ranges of shards.
 const RANGES_MAX: usize = 8;
@@ -142,16 +143,26 @@ pub fn name_shards(ids: impl IntoIterator<Item = u16>) -> String {
     }
 }
 
-/// Lists each text once with its shards, beginning with the most common one.
+/// The words of `text`, without the durations and slots that differ between shards with one cause.
+fn cause(text: &str) -> Vec<&str> {
+    let words = Vec::from_iter(text.split([' ', ',', '.']));
+    let varies = |at: usize| {
+        words.get(at + 1).is_some_and(|unit| matches!(*unit, "s" | "slots"))
+            || words[..at].last() == Some(&"slot")
+    };
+    (0..words.len()).filter(|at| !varies(*at)).map(|at| words[at]).collect()
+}
+
+/// Lists each cause once, with its shards and the first one's text. The most common is first.
 fn summarize<'a>(texts: impl Iterator<Item = (u16, &'a String)>) -> Vec<String> {
-    let mut texts = Vec::from_iter(texts);
-    texts.sort_by_key(|(id, text)| (*text, *id));
-    let mut groups = Vec::from_iter(texts.chunk_by(|one, next| one.1 == next.1));
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    texts.for_each(|(id, text)| groups.entry(cause(text)).or_default().push((id, text)));
+    let mut groups = Vec::from_iter(groups.into_values());
     groups.sort_by_key(|group| std::cmp::Reverse(group.len()));
 
     let rest = groups.iter().skip(TEXTS_MAX).flat_map(|group| group.iter().map(|(id, _)| *id));
-    let rest = std::collections::BTreeSet::from_iter(rest);
-    let line = |group: &&[(u16, &String)]| {
+    let rest = BTreeSet::from_iter(rest);
+    let line = |group: &Vec<(u16, &String)>| {
         format!("{}: {}", name_shards(group.iter().map(|(id, _)| *id)), group[0].1)
     };
     let mut lines = Vec::from_iter(groups.iter().take(TEXTS_MAX).map(line));
@@ -224,6 +235,15 @@ mod tests {
         let lines = Vec::from_iter(verdict.reason.lines());
         assert_eq!((verdict.ready, lines.len(), lines[0]), (false, 5, "shards 0-899: no leader"));
         assert!(lines[4].starts_with("shards 903-999: "), "{lines:?}");
+    }
+
+    #[test]
+    fn durations_and_slots_split_no_cause() {
+        let texts = [(1, 2, 40), (1, 3, 41), (2, 3, 41)].map(|(node, seconds, slot)| {
+            format!("replica {node} lacks slot {slot}, for {seconds} s. Check it")
+        });
+        let lines = summarize((0..).zip(&texts));
+        assert_eq!(lines, [format!("shards 0-1: {}", texts[0]), format!("shard 2: {}", texts[2])]);
     }
 
     #[test]
