@@ -107,7 +107,7 @@ impl Site {
 
     /// Only a later record shows that `slot` is committed, and not always the next one.
     fn record_commit(&self, slot: Slot) {
-        quorate_rig::until("the log shows the commit", || {
+        until("the log shows the commit", || {
             self.execute(Order::Add(0));
             PointInTime::new(self.directory.path(), Target::Slot(slot)).replay(empty).is_ok()
         });

@@ -106,6 +106,18 @@ fn commands_take_shards() {
     site.fails("activate 1 --shard 3-5", 2, "did not succeed for shards 4-5");
     site.fails("shard move 1 --to 4", 2, "--shrink");
     site.fails("shard create 9 --replicas 5", 2, "needs 5 hosts");
+    site.fails("shard create 9 --on 1,1,2", 2, "host 1 is listed twice");
+    site.fails(&format!("recover --config {}/replica.toml", site.home(1).display()), 2, "--shard");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_small_shard_is_not_created_twice() {
+    let mut site = Site::start("shards-twice");
+    site.passes("shard create 8 --on 3");
+    site.passes("shard create 9 --on 4");
+    site.running.remove(&4);
+    site.fails("shard create 9", 2, "may exist on the silent hosts");
 }
 
 #[test]

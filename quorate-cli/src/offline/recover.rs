@@ -26,6 +26,11 @@ use std::process::ExitCode;
 /// still running.
 pub fn run(args: &RecoverArgs, server: &dyn Server) -> Result<ExitCode> {
     let mut config = ReplicaFile::read(&args.config, server)?;
+    let mut names = std::fs::read_dir(&config.replica.directory).into_iter().flatten().flatten();
+    let is_host = names.any(|it| it.file_name().as_encoded_bytes().starts_with(b"shard-"));
+    if is_host && args.shard.is_none() {
+        bail!("this is a host of shards: choose one with `--shard ID`");
+    }
     config.common.replica.directory.extend(args.shard.map(|id| format!("shard-{id}")));
     let directory = &config.replica.directory.clone();
     let plan = if args.from_non_voter { Recovery::plan_from_non_voter } else { Recovery::plan };

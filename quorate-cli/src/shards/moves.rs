@@ -94,8 +94,13 @@ fn open(args: &HostArgs, server: &dyn Server) -> Result<(Hosts, Survey)> {
     Ok((timeout.into_iter().fold(connect(&cluster)?, Hosts::with_timeout), survey))
 }
 
-fn nodes(ids: &[u16]) -> Nodes {
-    ids.iter().copied().map(NodeId).collect()
+/// A repeated ID is probably a slip for another, and would cost a shard a replica.
+fn nodes(ids: &[u16]) -> Result<Nodes> {
+    let mut nodes = Nodes::new();
+    for &id in ids {
+        ensure!(nodes.insert(NodeId(id)), "host {id} is listed twice");
+    }
+    Ok(nodes)
 }
 
 /// Runs `quorate shard`.
@@ -119,7 +124,7 @@ pub fn run(command: &ShardCommand, server: &dyn Server) -> Result<ExitCode> {
             create(ids, place, server, |id, nodes| Job::Restore(nodes, backup_file(path, id)))
         }
         ShardCommand::Move { shards, to, shrink, hosts } => {
-            let ((hosts, survey), to) = (open(hosts, server)?, nodes(to));
+            let ((hosts, survey), to) = (open(hosts, server)?, nodes(to)?);
             check_all_found(&survey, shards)?;
             let layout = Layout::of(&survey, []);
             let job = |id| {
@@ -200,7 +205,7 @@ fn create(
             silences(&survey).join("; ")
         );
         let nodes = match found {
-            _ if !place.on.is_empty() => nodes(&place.on),
+            _ if !place.on.is_empty() => nodes(&place.on)?,
             Some((node, shard)) if shard.voters.is_empty() => Nodes::from([node]),
             Some((_, shard)) => shard.voters.iter().copied().collect(),
             None => layout.place(place.replicas.into())?,
@@ -220,7 +225,7 @@ fn rearrange(
     is_untidy: impl Fn(&Shard) -> bool,
 ) -> Result<ExitCode> {
     let answered = Nodes::from_iter(survey.hosts.keys().copied());
-    let among = if args.among.is_empty() { answered.clone() } else { nodes(&args.among) };
+    let among = if args.among.is_empty() { answered.clone() } else { nodes(&args.among)? };
     let silent = &among - &answered;
     ensure!(silent.is_empty(), "host {} is unknown, or did not answer", list(&silent));
     let mut layout = Layout::of(survey, &among - excluded);
@@ -258,7 +263,7 @@ pub fn balance(args: &BalanceArgs, server: &dyn Server) -> Result<ExitCode> {
 /// # Errors
 /// If there are too few other hosts, or the hosts are unknown.
 pub fn drain(args: &DrainArgs, server: &dyn Server) -> Result<ExitCode> {
-    let (drained, opened) = (nodes(&args.nodes), open(&args.targets.hosts, server)?);
+    let (drained, opened) = (nodes(&args.nodes)?, open(&args.targets.hosts, server)?);
     let (hosts, before) = &opened;
     check_all_found(before, &ShardSet::All)?;
     let known = before.hosts.values().flat_map(|(_, host)| &host.addresses).map(|at| at.node);

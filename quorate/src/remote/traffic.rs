@@ -5,7 +5,10 @@ use crate::sockets::{Culprit, LockoutDetector, Refusal};
 use crate::status::ServiceInfo;
 use quorate_replica::Served;
 use quorate_transport_tcp::rustls;
-use std::io;
+use std::io::{
+    self,
+    ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof},
+};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -71,7 +74,7 @@ impl Traffic {
 
     pub(super) fn on_failed_handshake(&self, peer: SocketAddr, error: &io::Error) {
         // A program may exit while its client connects, and a client drops its slower attempts.
-        if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) {
+        if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) {
             return tracing::debug!(%peer, %error, "a client has left during its handshake");
         }
         let total = self.failures.fetch_add(1, Relaxed) + 1;

@@ -291,6 +291,16 @@ impl Account {
             || self.has_priority
     }
 
+    /// Waits until the connection [may grow](Account::may_grow). The pause is not its client's
+    /// fault, and so does not bring its eviction closer.
+    pub(crate) async fn wait_to_grow(&mut self) {
+        let start = Instant::now();
+        while !self.may_grow() {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.kept = self.kept.map(|(since, most)| (since + start.elapsed(), most));
+    }
+
     /// Whether there is memory for optional buffers, which must never make another client wait.
     pub(crate) fn is_plentiful(&self) -> bool {
         self.memory.used.load(Ordering::Relaxed) < self.memory.limit / 4
@@ -387,6 +397,20 @@ mod tests {
         assert!(first.fits(1 << 30));
         first.set(1 << 30);
         assert!(!second.fits(1 << 30) && !second.fits(8 << 20) && second.fits(1 << 20));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_for_a_stalled_upload_causes_no_eviction() {
+        let memory = Arc::new(ClientMemory::with_limit(LIMIT_BYTES_MIN));
+        let [mut stalled, mut healthy] = [1, 2].map(|id| Account::new(Arc::clone(&memory), id));
+        healthy.hold(2 << 20);
+        stalled.hold(16 << 20);
+        assert!(stalled.may_grow() && !healthy.may_grow());
+        healthy.wait_to_grow().await;
+        healthy.hold(2 << 20);
+
+        memory.evict(usize::MAX, GRACE_PERIOD);
+        assert_eq!(Vec::from_iter(memory.holders().keys().map(|(_, id)| *id)), [2]);
     }
 
     #[tokio::test]

@@ -108,6 +108,11 @@ impl Checks {
         }
     }
 
+    /// Allows ballots below the old cluster's.
+    pub(crate) fn forget_former_ballot(&mut self) {
+        self.former_ballot = Ballot::ZERO;
+    }
+
     /// Number of leader elections so far.
     #[must_use]
     pub(crate) fn leaderships(&self) -> u64 {

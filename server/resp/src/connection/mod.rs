@@ -621,8 +621,8 @@ where
             return Ok(false);
         }
         self.shrink();
-        while !self.account.may_grow() {
-            Box::pin(sleep(POLL_INTERVAL)).await;
+        if !self.account.may_grow() {
+            Box::pin(self.account.wait_to_grow()).await;
         }
         let expected = self.parser.expected_bytes().saturating_sub(self.io.input.len());
         let wanted = expected.max(self.io.next_read_bytes());

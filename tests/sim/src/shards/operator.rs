@@ -286,6 +286,10 @@ impl World {
         self.past_commits += checks.committed;
         *checks = checks.inherited_through(kept);
         checks.members.forget_bootstrap();
+        // Rule N12 orders two restores by the clocks, which differ here by more than a run lasts.
+        if ledger.lock().inherited > 0 {
+            checks.forget_former_ballot();
+        }
         let inherited = ledger.lock().inherited_through(kept.0);
         *ledger = Arc::new(Mutex::new(inherited));
 
