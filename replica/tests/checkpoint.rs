@@ -528,6 +528,8 @@ fn restart_reads_the_history_only_as_a_last_resort() {
         options.internal.contacts = vec![NodeId(1)];
         options.history = Duration::from_secs(3_600);
         options.log_tail_bytes = 0;
+        // A stop's checkpoint would displace the ones that this test corrupts.
+        options.stop_timeout = Duration::ZERO;
     });
     let mut replica = cluster.start(1, Appender::default());
     let handle = replica.handle();
