@@ -123,7 +123,7 @@ impl BatchReplies {
     /// The reply for one caller. Only a batch's sole caller can have several items.
     #[inline(always)]
     fn of(&self, position: u32, framing: Framing) -> Outcome {
-        self.find(position, framing).ok_or_else(|| Failure::Unknown(Reason::Malformed))
+        self.find(position, framing).ok_or(Failure::Unknown(Reason::Malformed))
     }
 
     #[inline(always)]
