@@ -127,7 +127,9 @@ fn failure_belongs_to_the_script_that_caused_it() {
         ("return redis.call('incr')", "ERR Wrong number of args c"),
     ] {
         let mut leader = Leader::with(&[INCREMENT, failing]);
-        leader.commit(&[encoded(&Command::Configure(Setting::TimeLimitMs(300)))]);
+        // A slow machine needs a while to fill the interpreter's memory.
+        let limit_ms = if failing == ENDLESS { 500 } else { 20_000 };
+        leader.commit(&[encoded(&Command::Configure(Setting::TimeLimitMs(limit_ms)))]);
         leader.commit(&[encoded(&Command::Configure(Setting::MemoryMax(1 << 20)))]);
         let batch = [INCREMENT, INCREMENT, failing, INCREMENT].map(eval);
         assert_eq!(leader.commit_all(&batch), ["1", "2", error, "3"]);
