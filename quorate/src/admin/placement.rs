@@ -67,7 +67,7 @@ impl Placement {
         Self { id, goal, wanted, has_changed: false, confirmed: None, requests: Vec::new() }
     }
 
-    /// Decides what is due. All requests are for hosts that have answered `survey`.
+    /// Plans the next requests. All requests are for hosts that have answered `survey`.
     pub fn plan(&mut self, survey: &Survey) -> Plan {
         let outcome = match self.goal {
             Goal::Create(_) | Goal::Move if self.wanted.is_empty() => {
@@ -123,7 +123,7 @@ impl Placement {
         if survey.silent.len() > self.wanted.len() / 2 {
             return Err(survey.incomplete("the shard may exist on the silent hosts".into()));
         }
-        // The backup goes first, so that no empty shard can be created in its place.
+        // Restore the backup before opening other replicas, so that the shard cannot start empty.
         let found = Vec::from_iter(survey.replicas(id).map(|(_, replica)| replica));
         let backups = BTreeSet::from_iter(found.iter().filter_map(|it| it.backup));
         if !found.is_empty()

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Survey {
     /// The hosts that have answered, each with its admin address.
     pub hosts: BTreeMap<NodeId, (String, HostReport)>,
-    /// The other addresses, each with the reason.
+    /// The admin addresses that did not answer, each with its error.
     pub silent: BTreeMap<String, Error>,
 }
 

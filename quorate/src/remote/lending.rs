@@ -1,14 +1,14 @@
 //! [`Lending`], the flags by which a client's connection passes between its thread and its callers.
 //!
-//! Whenever a request is queued, one of three things holds: its caller sends it, the bell has rung,
-//! or the connection is lent and the client's thread watches the borrower. `lending_tests.rs`
-//! checks that under all interleavings.
+//! Whenever a request is queued, one of three things holds: its caller sends it, the client's
+//! thread has been woken, or a caller holds the connection and that thread checks that it keeps
+//! polling. `lending_tests.rs` checks this with loom.
 
 use super::atomic::Ordering::{Relaxed, SeqCst};
 use super::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::task::Waker;
 
-/// Methods that say so need the lock of the link.
+/// Methods marked "Needs the lock" must be called with the link's lock held.
 #[derive(Debug)]
 pub(super) struct Lending {
     /// Wakes the client's thread.
@@ -22,7 +22,7 @@ pub(super) struct Lending {
     has_polled: AtomicBool,
     /// A caller takes over after this many consecutive waits with no other waiter.
     lone_waits_min: u32,
-    /// The ones that are still missing.
+    /// The uncontended waits that remain before a caller may take over.
     backoff: AtomicU32,
     /// The number of callers that wait for another thread to read their replies.
     sleepers: AtomicUsize,
@@ -71,8 +71,8 @@ impl Lending {
         self.backoff.load(SeqCst) > 0
     }
 
-    /// Whether the callers have returned the connection or stopped polling. `is_due` says whether
-    /// they should have polled since the last time. Only the client's thread asks, with the lock.
+    /// Whether the callers have returned the connection or stopped polling. `is_due` means that a
+    /// poll was expected since the last check. Only the client's thread calls this. Needs the lock.
     pub(super) fn has_ended(&self, is_due: bool) -> bool {
         let is_abandoned = is_due && !self.has_polled.swap(false, Relaxed);
         is_abandoned || self.is_backing_off() && !self.is_working()
@@ -129,7 +129,7 @@ impl Lending {
         self.lend();
     }
 
-    /// The caller keeps the job until its next wait, if it `has_succeeded` and is still alone.
+    /// Hands the connection back, unless the caller has succeeded and no other caller needs it.
     /// Needs the lock.
     pub(super) fn end_work(&self, has_succeeded: bool) {
         self.is_working.store(false, SeqCst);
